@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use cluster::Liveness;
 use config::Config;
 use daemon::Daemon;
-use doctor::{Device, Setup, SpoofingEndpoint};
+use doctor::{Check, Device, Setup, SpoofingEndpoint};
 use protocols::path_probe::{PathResult, TICK};
 use protocols::pmtu::State;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,9 @@ pub struct DoctorInput {
     /// The endpoints whose packets anti-spoofing drops.
     #[serde(default)]
     pub spoofing: Vec<SpoofingEndpoint>,
+    /// The services and swarm tasks that heddle cannot serve.
+    #[serde(default)]
+    pub unserved: Vec<Check>,
 }
 
 /// The body of the response to `POST /v1/doctor`.
@@ -38,12 +41,14 @@ impl Api {
     pub(crate) async fn doctor_input(&self) -> Reply {
         let mut setup = daemon_setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
+        let mut unserved = self.swarm_problems.borrow().clone();
+        unserved.extend(self.daemon.borrow().ignored_services().map(check_ignored_service));
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
         let _guard = self.health_check_lock.lock().await;
         let port_conflict_scan = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
-            DoctorInput { setup, spoofing }
+            DoctorInput { setup, spoofing, unserved }
         });
         port_conflict_scan.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }
@@ -60,6 +65,13 @@ impl Api {
             tokio::time::sleep(TICK).await;
         }
     }
+}
+
+fn check_ignored_service((service, cause): (&str, &str)) -> Check {
+    Check::new("service", service).fail(
+        format!("ignored on this host: {cause}"),
+        "change or remove this service, or the object that the cause names",
+    )
 }
 
 fn daemon_setup(daemon: &Daemon) -> Setup {

@@ -95,6 +95,8 @@ pub struct Api {
     health_check_lock: Mutex<()>,
     /// Lets only one request probe the tunnels to the peers at a time.
     probe_lock: Mutex<()>,
+    /// What the swarm watcher last reported that it cannot serve, for `heddle doctor`.
+    swarm_problems: RefCell<Vec<::doctor::Check>>,
     upgrade_sender: Option<UnboundedSender<UpgradeRequest>>,
 }
 
@@ -108,6 +110,7 @@ impl Api {
             trace_slot: Arc::new(Semaphore::new(1)),
             capture_state: Rc::default(),
             health_check_lock: Mutex::default(),
+            swarm_problems: RefCell::default(),
             probe_lock: Mutex::default(),
             upgrade_sender: None,
         }

@@ -175,9 +175,10 @@ impl<'a> Target<'a> {
         }
         Some(match (first, name) {
             ("cluster", Some(action)) => Self::Cluster(action),
-            ("swarm", None | Some("services" | "tasks" | "nodes" | "address" | "network")) => {
-                Self::Swarm(name)
-            }
+            (
+                "swarm",
+                None | Some("services" | "tasks" | "nodes" | "address" | "network" | "problems"),
+            ) => Self::Swarm(name),
             (_, Some(_)) => return None,
             ("service-names", _) => Self::ServiceNames,
             ("reload", _) => Self::Reload,

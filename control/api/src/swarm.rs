@@ -7,6 +7,7 @@ use cluster::ipam::allocator::AllocError;
 use cluster::state::catalog::{CatalogChange, SwarmObject};
 use cluster::{GrantError, HostId};
 use daemon::{SwarmServices, SwarmTask};
+use doctor::Check;
 use hyper::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -44,12 +45,27 @@ pub(crate) struct SwarmNetwork {
     name: String,
 }
 
+/// The body of `problems`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Problems {
+    problems: Vec<Problem>,
+}
+
+/// Something in the swarm that heddle cannot serve.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Problem {
+    /// The object, such as `service web`.
+    subject: String,
+    cause: String,
+    fix: String,
+}
+
 /// The response of `services`.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct SubmitResult {
     /// False if the services have to be read and submitted again.
     complete: bool,
-    /// Why services were not defined, by name.
+    /// Why services, or some of their published ports, were not defined, by name.
     errors: BTreeMap<String, String>,
 }
 
@@ -66,6 +82,15 @@ impl Api {
             }
             (&Method::PUT, Some("services")) => {
                 return self.sync_swarm_services(&body::parse(body)?).await;
+            }
+            (&Method::GET, Some("services")) => {
+                return Ok(ApiResponse::ok(self.daemon.borrow().swarm_definitions()));
+            }
+            (&Method::PUT, Some("problems")) => {
+                let Problems { problems } = body::parse(body)?;
+                let to_check =
+                    |Problem { subject, cause, fix }| Check::new("swarm", subject).fail(cause, fix);
+                self.swarm_problems.replace(problems.into_iter().map(to_check).collect());
             }
             (&Method::PUT, Some("tasks")) => {
                 let Tasks { tasks } = body::parse(body)?;
@@ -100,7 +125,8 @@ impl Api {
     async fn sync_swarm_services(&self, services: &SwarmServices) -> Reply {
         let plan = self.daemon.borrow().swarm_changes(services);
         let errors = plan.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
-        let mut response = SubmitResult { complete: !plan.is_stale, errors: errors.collect() };
+        let errors = plan.port_conflicts.into_iter().chain(errors).collect();
+        let mut response = SubmitResult { complete: !plan.is_stale, errors };
         let mut applied_count = 0;
         for (name, change) in plan.changes {
             if applied_count == MAX_SERVICE_CHANGES {

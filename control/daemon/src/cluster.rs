@@ -16,6 +16,7 @@ mod convergence;
 mod defined_services;
 mod endpoints;
 mod handoff;
+mod host_ports;
 mod hosts;
 pub(crate) mod ingress_ports;
 mod local_records;
@@ -102,6 +103,10 @@ impl ClusterSync {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
         };
         cluster_remotes(local).filter_map(describe).chain(self.services.service_labels()).collect()
+    }
+
+    pub(crate) fn ignored_services(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.services.exclusions().iter().map(|(service, cause)| (&**service, &**cause))
     }
 
     /// The run-time objects to keep when the configuration file is reloaded as `config`.

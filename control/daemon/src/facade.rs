@@ -243,6 +243,16 @@ impl Daemon {
         self.cluster.state.swarm_status(&self.local)
     }
 
+    /// How the cluster currently defines the services of swarms.
+    pub fn swarm_definitions(&self) -> crate::SwarmDefinitions {
+        self.cluster.shared().swarm_definitions()
+    }
+
+    /// The services of the cluster and of other hosts that this host does not apply, each as a description and the cause.
+    pub fn ignored_services(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.cluster.ignored_services()
+    }
+
     /// Computes the catalog changes that make the cluster's services match those `submitted` from a Docker swarm.
     pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
         self.cluster.shared().swarm_changes(self.local.model(), submitted)

@@ -52,7 +52,7 @@ pub(crate) mod tests;
 pub use cluster::allocations::publish;
 pub use cluster::catalog::CLUSTER_OWNER;
 pub use cluster::readiness::Unready;
-pub use cluster::swarm::{SwarmChanges, SwarmServices, SwarmStatus};
+pub use cluster::swarm::{SwarmChanges, SwarmDefinitions, SwarmServices, SwarmStatus};
 pub use cluster::tasks::SwarmTask;
 pub use error::Error;
 pub use kind::Kind;

@@ -16,7 +16,7 @@ use crate::response::NDJSON_TYPE;
 use crate::route::{KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
-use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
+use crate::swarm::{Address, Binding, Problems, SubmitResult, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
 pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
@@ -141,6 +141,14 @@ fn swarm_routes() -> Vec<Operation> {
     let status_summary = "Get what the cluster has recorded about Docker swarms.";
     vec![
         Operation::new("get", "/v1/swarm", status_summary).returns(response::<SwarmStatus>()),
+        Operation::new(
+            "get",
+            "/v1/swarm/services",
+            "Get how the cluster defines swarms' services.",
+        )
+        .returns(response::<daemon::SwarmDefinitions>()),
+        put("problems", "Replace what `heddle doctor` reports about the swarm.")
+            .body(request::<Problems>()),
         put("services", "Make the cluster's services match those of a swarm.")
             .body(request::<SwarmServices>())
             .returns(response::<SubmitResult>()),

@@ -66,6 +66,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     r#"put swarm/address {"address": null}"#,
     r#"put swarm/network {"name": "far"}"#,
     "get swarm",
+    "get swarm/services",
+    r#"put swarm/problems {"problems": [{"subject": "service a", "cause": "b", "fix": "c"}]}"#,
     r#"put swarm/services {"swarm": "s", "revision": 0, "services": {"a": null}}"#,
     r#"put swarm/tasks {"tasks": [{"endpoint": "e", "service": "a", "state": "ready"}]}"#,
     r#"post cluster/leave {"force": true}"#,

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::ClusterSync;
 use super::endpoints::cluster_remotes;
+use super::ingress_ports::to_allocate;
 use super::state::{ClusterState, SharedState};
 use crate::error::MAX_LISTED_USERS;
 use crate::reconcile::LocalState;
@@ -77,6 +78,14 @@ impl SharedState {
         let definitions =
             self.networks().filter(|network| !model.networks.contains_key(&network.name));
         definitions.flat_map(|network| config::Network::from_json(network_body(network))).collect()
+    }
+
+    /// The networks through which a port is published on all hosts. The managers know only one network of a shared port.
+    fn publishing_networks(&self) -> BTreeSet<String> {
+        let specs = self.catalog.services.values().flat_map(|service| &service.spec);
+        let publishing = specs.filter(|spec| to_allocate(spec).next().is_some());
+        let networks = publishing.map(|spec| &spec.network);
+        networks.chain(&self.view.publishing).cloned().collect()
     }
 
     /// The cluster's network definitions, excluding the catalog entries that are encoded as networks in the same list.
@@ -156,7 +165,7 @@ impl ClusterSync {
 
     /// Joins every network that has a service with ingress ports, because all hosts must forward those ports.
     pub(super) fn join_ingress_networks(&mut self, local: &mut LocalState) {
-        for network in self.state.shared.view.publishing.clone() {
+        for network in self.state.shared.publishing_networks() {
             if let Err(error) = self.join_network(local, &json!({ "network": network })) {
                 self.state.warnings.warn(format!(
                     "this host cannot forward published ports to services in `{network}`: {error}"
@@ -167,8 +176,9 @@ impl ClusterSync {
 
     pub(super) fn leave_idle_networks(&mut self, local: &mut LocalState) {
         let (model, shared) = (local.model(), &self.state.shared);
+        let publishing_networks = shared.publishing_networks();
         let is_idle = |name: &String| {
-            !shared.view.publishing.contains(name)
+            !publishing_networks.contains(name)
                 && local.object(Kind::Network, name).is_some()
                 && shared.cluster_network(model, name).is_some()
                 && model.networks.get(name).is_some_and(|network| !shared.must_keep(model, network))

@@ -22,6 +22,7 @@ use switch::compile::NextServices;
 
 use super::catalog::{CLUSTER_OWNER, is_cluster_owned};
 use super::defined_services::is_same_service;
+use super::host_ports::HostPorts;
 use super::state::{ClusterState, SharedState};
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_of};
 use crate::reconcile::{LocalState, ObjectMap};
@@ -48,6 +49,7 @@ pub(super) struct RemoteServices {
     exclusions: BTreeMap<String, String>,
     /// The names of services that several hosts define identically.
     duplicate_names: BTreeSet<String>,
+    host_ports: HostPorts,
     /// The services whose records have changed and are not applied yet.
     pending_changes: BTreeSet<(HostId, String)>,
     /// The services that refuse new connections ahead of their removal, or of the removal of some of their ports.
@@ -70,12 +72,21 @@ struct ConflictResolution {
     /// Why each excluded service is not applied, keyed by its description in the log.
     exclusions: BTreeMap<String, String>,
     duplicate_names: BTreeSet<String>,
+    host_ports: HostPorts,
     claims: ClaimedResources,
 }
 
 impl ConflictResolution {
     /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with an already accepted service.
-    fn add_candidate(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
+    fn add_candidate(
+        &mut self,
+        model: &Model,
+        name: &str,
+        owner: &str,
+        service: Result<config::Service, String>,
+    ) {
+        let service = service.map(|service| self.host_ports.localize(model, service));
+        let Some(service) = service.transpose() else { return };
         match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
             Ok((true, service)) => _ = self.accepted_specs.insert(name.to_owned(), service),
             Ok((false, _)) => _ = self.duplicate_names.insert(name.to_owned()),
@@ -124,6 +135,11 @@ impl RemoteServices {
     /// The descriptions of the applied remote services, in the format of [`Error::InUse`].
     pub(super) fn service_labels(&self) -> impl Iterator<Item = String> {
         self.applied.keys().map(|name| format!("service `{name}`"))
+    }
+
+    /// The services that this host does not apply, each with its description and the cause.
+    pub(super) fn exclusions(&self) -> &BTreeMap<String, String> {
+        &self.exclusions
     }
 
     pub(super) fn applied_bodies(&self) -> Vec<Value> {
@@ -209,6 +225,9 @@ impl RemoteServices {
     pub(super) fn apply(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         self.needs_full_resolution |=
             state.changed_services.drain(..).any(|name| self.duplicate_names.contains(&name));
+        if std::mem::take(&mut state.endpoints_changed) {
+            self.needs_full_resolution |= self.host_ports.is_outdated(local.model());
+        }
         let pending = std::mem::take(&mut self.pending_changes);
         let now = Instant::now();
         self.needs_full_resolution |=
@@ -247,14 +266,20 @@ impl RemoteServices {
             advertised.range((name.to_owned(), 0)..=(name.to_owned(), u32::MAX)).collect();
         match advertised[..] {
             [] => {
+                self.host_ports.forget(name);
                 let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
                 self.apply_withdrawals(local, state, &withdrawn.into_iter().collect());
                 // While the service's connections are being reset, fall back to resolving conflicts among all services.
                 self.reset_deadlines.is_empty().then_some(())
             }
             [((_, vni), Ok(service))] => {
-                let service = to_local_spec(local.model(), service, &member.name, *vni);
-                let service = service.filter(|service| !local.switch.loses_ports(service))?;
+                let service = to_local_spec(local.model(), service, &member.name, *vni)?;
+                let Some(service) = self.host_ports.localize(local.model(), service) else {
+                    return (!self.applied.contains_key(name)).then_some(());
+                };
+                if local.switch.loses_ports(&service) {
+                    return None;
+                }
                 self.put_service(local, state, service).ok()
             }
             _ => None,
@@ -265,8 +290,10 @@ impl RemoteServices {
         self.complete_handovers(local, state);
         let services = local.model().services.values();
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
-        let ConflictResolution { accepted_specs, mut exclusions, duplicate_names, .. } =
-            self.resolve_conflicts(local, state, local_services);
+        let ConflictResolution {
+            accepted_specs, mut exclusions, duplicate_names, host_ports, ..
+        } = self.resolve_conflicts(local, state, local_services);
+        self.host_ports = host_ports;
         let withdrawn = self.applied.keys().filter_map(|name| {
             let new_spec = accepted_specs.get(name);
             let closes_ports = new_spec.is_none_or(|next| local.switch.loses_ports(next));
@@ -398,7 +425,7 @@ impl RemoteServices {
             let _ = resolution.claims.claim(service);
         }
         for (name, service) in state.joined_services(local) {
-            resolution.add_candidate(name, CLUSTER_OWNER, service);
+            resolution.add_candidate(local.model(), name, CLUSTER_OWNER, service);
         }
         for (host, advertised) in &self.advertised {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
@@ -410,7 +437,7 @@ impl RemoteServices {
                 let localize = |service| to_local_spec(local.model(), service, host, *vni);
                 let service = service.as_ref().map(localize).map_err(String::clone).transpose();
                 let Some(service) = service else { continue };
-                resolution.add_candidate(name, host, service);
+                resolution.add_candidate(local.model(), name, host, service);
             }
         }
         resolution
@@ -504,7 +531,8 @@ impl ClaimedResources {
         // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
         let mut own_ports = PortClaims::default();
         for &listener in &service.ports {
-            let conflict = self.ports.conflict(listener).or_else(|| own_ports.conflict(listener));
+            let conflict = self.ports.conflict_for(&service, listener);
+            let conflict = conflict.or_else(|| own_ports.conflict(listener));
             let Some((port, owner)) = conflict else {
                 own_ports.insert(listener, "the same service");
                 continue;
@@ -514,7 +542,7 @@ impl ClaimedResources {
         }
         let owner = service.title();
         self.vip_owners.extend(vip_keys().map(|address| (address, owner.clone())));
-        service.ports.iter().for_each(|port| self.ports.insert(*port, &owner));
+        self.ports.insert_service(&service);
         self.by_name.insert(service.name.clone(), service);
         Ok(true)
     }

@@ -43,6 +43,8 @@ pub(crate) struct ClusterState {
     pub(super) networks_changed: bool,
     /// Whether the local model has changed since the allocations were last reconciled.
     pub(super) local_model_changed: bool,
+    /// Whether a local endpoint has changed since the remote services were last applied.
+    pub(super) endpoints_changed: bool,
     /// The names of local services that were changed or removed. Another host's service of the same name may now take their place.
     pub(super) changed_services: Vec<String>,
 }
@@ -83,6 +85,7 @@ impl ClusterState {
             should_retry_rejected: true,
             networks_changed: false,
             local_model_changed: true,
+            endpoints_changed: false,
             changed_services: Vec::new(),
         }
     }
@@ -145,6 +148,12 @@ impl ClusterHooks for ClusterState {
         for change in changes {
             let is_local = !is_remote_change(change);
             self.local_model_changed |= is_local;
+            self.endpoints_changed |= matches!(
+                change,
+                Change::EndpointAdded(_)
+                    | Change::EndpointChanged { .. }
+                    | Change::EndpointRemoved(_)
+            );
             match change {
                 // A new local service can override a remote one, which may resolve that remote service's conflict with a third.
                 Change::ServiceAdded(_) if is_local => {}

@@ -5,13 +5,16 @@
 //! therefore never undoes the change of a faster one.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use cluster::state::catalog::{CatalogChange, SwarmObject};
+use cluster::state::catalog::{CatalogChange, ServiceDefinition, SwarmObject};
+use config::service::{Listener, PortClaims, protocol_name};
 use model::{Model, Origin};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::catalog::DefinedService;
 use super::defined_services::{is_same_service, parse_service, to_definition};
 use super::state::{ClusterState, SharedState};
 use super::swarm_node::SwarmMember;
@@ -26,6 +29,35 @@ pub struct SwarmStatus {
     pub revision: Option<u64>,
     /// The cluster's members.
     members: Vec<SwarmMember>,
+}
+
+/// The cluster protocol with which hosts apply shared ports, and two published ports with one target.
+const SHARED_PORTS_VERSION: u32 = 3;
+
+/// How the cluster currently defines the services of swarms.
+#[derive(Debug, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SwarmDefinitions {
+    /// Whether a published port may be listed in several networks, and a target for several published ports. That needs protocol 3 on
+    /// all members.
+    shared_ports: bool,
+    /// One entry for each service and network.
+    services: Vec<SwarmDefinition>,
+}
+
+/// The definition of a swarm service in one network.
+#[derive(Debug, Serialize, JsonSchema)]
+struct SwarmDefinition {
+    /// The service's name in heddle.
+    name: String,
+    /// The service's ID in the swarm.
+    id: String,
+    /// The network's name in heddle.
+    network: String,
+    /// The virtual IP addresses.
+    vips: Vec<IpAddr>,
+    /// The host ports that are published through this network, in the order of the service's `ports`.
+    published: Vec<u16>,
 }
 
 /// All services of a swarm on heddle's networks.
@@ -57,27 +89,51 @@ pub struct SwarmChanges {
     pub changes: Vec<(String, CatalogChange)>,
     /// The services that cannot be defined.
     pub errors: BTreeMap<String, Error>,
-    /// Whether a definition that differs is newer than the submission.
+    /// Why a published port of a service is left out, by the service's name. The rest of the service is defined.
+    pub port_conflicts: BTreeMap<String, String>,
+    /// Whether the services must be submitted again: a definition that differs is newer than the submission, or a change releases a
+    /// port that another definition may need.
     pub is_stale: bool,
 }
+
+/// The definition that holds each published port at the managers. Of those that list a shared port, only one can.
+type PortHolders<'a> = BTreeMap<(u8, u16), &'a str>;
 
 impl SharedState {
     pub(crate) fn swarm_changes(&self, model: &Model, submitted: &SwarmServices) -> SwarmChanges {
         let mut diff = SwarmChanges::default();
         for (name, old) in &self.catalog.services {
-            let swarm_object = old.definition.swarm.as_ref();
-            if swarm_object.is_some_and(|origin| origin.swarm == submitted.swarm)
-                && !submitted.services.contains_key(name)
-            {
+            if belongs_to(old, &submitted.swarm) && !submitted.services.contains_key(name) {
                 let (name, expected) = (name.clone(), old.definition.revision);
                 let removal = CatalogChange::RemoveService { name: name.clone(), expected };
                 diff.changes.push((name, removal));
             }
         }
+        let foreign_ports = self.foreign_ports(model, submitted);
+        let mut holders = self.port_holders(submitted);
+        let mut releases_port = false;
         for (name, service) in &submitted.services {
-            let Some(SwarmService { id, spec }) = service else { continue };
-            let swarm_object = SwarmObject::new(submitted.swarm.clone(), id.clone());
-            match self.swarm_change(model, swarm_object, spec) {
+            let Some(SwarmService { id, spec: body }) = service else { continue };
+            let mut spec = match parse_service(body) {
+                Ok(spec) => spec,
+                Err(error) => {
+                    diff.errors.insert(name.clone(), error);
+                    continue;
+                }
+            };
+            let mut service = match withhold_taken_ports(&mut spec, &foreign_ports) {
+                Some(conflict) => {
+                    diff.port_conflicts.insert(name.clone(), conflict);
+                    to_definition(&spec, &spec.to_json())
+                }
+                None => to_definition(&spec, body),
+            };
+            service.swarm = Some(SwarmObject::new(submitted.swarm.clone(), id.clone()));
+            service.ports.retain(|port| *holders.entry(*port).or_insert(name) == name);
+            let old_service = self.catalog.services.get(name);
+            let mut old_ports = old_service.into_iter().flat_map(|old| &old.definition.ports);
+            releases_port |= old_ports.any(|port| !service.ports.contains(port));
+            match self.swarm_change(model, service, spec) {
                 Ok(change) => diff.changes.extend(change.map(|change| (name.clone(), change))),
                 Err(error) => _ = diff.errors.insert(name.clone(), error),
             }
@@ -85,27 +141,58 @@ impl SharedState {
         let unfiltered_len = diff.changes.len();
         let revision_of = |name: &str| self.catalog_revision(Kind::Service, name);
         diff.changes.retain(|(name, _)| revision_of(name) <= Some(submitted.revision));
-        diff.is_stale = diff.changes.len() < unfiltered_len;
+        diff.is_stale = releases_port || diff.changes.len() < unfiltered_len;
         diff
+    }
+
+    /// The ports that services from outside the swarm publish on all hosts.
+    fn foreign_ports(&self, model: &Model, submitted: &SwarmServices) -> PortClaims {
+        let is_of_swarm = |name: &String| {
+            let defined = self.catalog.services.get(name);
+            submitted.services.contains_key(name)
+                || defined.is_some_and(|defined| belongs_to(defined, &submitted.swarm))
+        };
+        let mut claims = PortClaims::default();
+        for service in model.services.values().filter(|service| !is_of_swarm(&service.spec.name)) {
+            for listener in service.ports.iter().filter(|listener| is_on_all_hosts(listener)) {
+                claims.insert(*listener, &service.spec.name);
+            }
+        }
+        claims
+    }
+
+    /// The ports that the submitted services hold now.
+    fn port_holders(&self, submitted: &SwarmServices) -> PortHolders<'_> {
+        let mut holders = PortHolders::new();
+        for (name, defined) in &self.catalog.services {
+            if submitted.services.contains_key(name) && belongs_to(defined, &submitted.swarm) {
+                holders.extend(defined.definition.ports.iter().map(|port| (*port, name.as_str())));
+            }
+        }
+        holders
     }
 
     /// The catalog change for one swarm service; `None` if the catalog's definition is up to date.
     fn swarm_change(
         &self,
         model: &Model,
-        origin: SwarmObject,
-        body: &Value,
+        service: ServiceDefinition,
+        spec: config::Service,
     ) -> Result<Option<CatalogChange>, Error> {
-        let spec = parse_service(body)?;
         let old_service = self.catalog.services.get(&spec.name);
-        let old_origin = old_service.and_then(|old| old.definition.swarm.as_ref());
         let old_spec = old_service.and_then(|old| old.spec.as_ref().ok());
-        let is_unchanged =
-            |old: &config::Service| config::Service { host: None, ..old.clone() } == spec;
-        if old_origin == Some(&origin) && old_spec.is_some_and(is_unchanged) {
+        let has_same_spec =
+            old_spec.is_some_and(|old| config::Service { host: None, ..old.clone() } == spec);
+        let has_same_origin_and_ports = old_service.is_some_and(|old| {
+            old.definition.swarm == service.swarm && old.definition.ports == service.ports
+        });
+        if has_same_spec && has_same_origin_and_ports {
             return Ok(None);
         }
-        if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
+        let is_from_same_swarm = old_service
+            .zip(service.swarm.as_ref())
+            .is_some_and(|(old, origin)| belongs_to(old, &origin.swarm));
+        if !is_from_same_swarm {
             // The same service may already exist with a single host as its owner, as it did before cluster protocol version 2.
             let applied_service = model.services.get(&spec.name);
             let existing_spec = old_spec.or(applied_service.map(|service| &*service.spec));
@@ -114,11 +201,46 @@ impl SharedState {
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
             }
         }
-        let mut service = to_definition(&spec, body);
-        service.swarm = Some(origin);
         let expected = old_service.map(|old| old.definition.revision);
         Ok(Some(CatalogChange::PutService { service, expected }))
     }
+
+    pub(crate) fn swarm_definitions(&self) -> SwarmDefinitions {
+        let describe = |DefinedService { definition, spec }: &DefinedService| {
+            let spec = spec.as_ref().ok()?;
+            let listeners = spec.ports.iter().filter(|listener| is_on_all_hosts(listener));
+            Some(SwarmDefinition {
+                name: definition.name.clone(),
+                id: definition.swarm.as_ref()?.id.clone(),
+                network: definition.network.clone(),
+                vips: spec.vips.clone(),
+                published: listeners.filter_map(|listener| listener.published?.port).collect(),
+            })
+        };
+        SwarmDefinitions {
+            shared_ports: self.has_protocol(SHARED_PORTS_VERSION),
+            services: self.catalog.services.values().filter_map(describe).collect(),
+        }
+    }
+}
+
+fn belongs_to(service: &DefinedService, swarm: &str) -> bool {
+    service.definition.swarm.as_ref().is_some_and(|origin| origin.swarm == swarm)
+}
+
+fn is_on_all_hosts(listener: &Listener) -> bool {
+    listener.published.is_some_and(|published| !published.is_local)
+}
+
+/// Stops `service` from publishing the ports that are `taken`, and describes the first of them.
+fn withhold_taken_ports(service: &mut config::Service, taken: &PortClaims) -> Option<String> {
+    let conflict = service.ports.iter().find_map(|listener| {
+        let (port, owner) = taken.conflict(*listener)?;
+        let protocol = protocol_name(listener.protocol);
+        Some(format!("port {port}/{protocol} is already published by heddle's service `{owner}`"))
+    })?;
+    service.unpublish(|listener| taken.conflict(*listener).is_some());
+    Some(conflict)
 }
 
 impl ClusterState {
@@ -127,3 +249,6 @@ impl ClusterState {
         SwarmStatus { revision, members: self.swarm_members(local) }
     }
 }
+
+#[cfg(test)]
+mod tests;

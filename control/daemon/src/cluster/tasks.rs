@@ -1,6 +1,6 @@
 //! The backends of swarm services. Each host announces whether its tasks are ready, in a plugin data table that is hidden from API clients.
-//! The service's definition adds what only swarm managers know: the tasks that are about to be stopped, and the tasks on hosts that make no
-//! announcements.
+//! A service's definition lists a task only to give notice that the swarm is about to stop it, which only swarm managers learn before
+//! the stop signal, or if the task's host is not known to make announcements.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;

@@ -95,7 +95,7 @@ pub(super) struct NodeDescription {
     pub(super) hostname: String,
 }
 
-/// The status of a node or a task. Only a node has an address.
+/// The status of a node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Status {
@@ -124,56 +124,9 @@ pub(super) struct SwarmConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Service {
-    #[serde(rename = "ID")]
-    pub(super) id: String,
-    pub(super) spec: Spec,
-    pub(super) endpoint: Endpoint,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
 pub(super) struct Spec {
     pub(super) name: Option<String>,
     pub(super) labels: Option<BTreeMap<String, String>>,
-    pub(super) task_template: TaskTemplate,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct TaskTemplate {
-    pub(super) networks: Option<Vec<NetworkTarget>>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct NetworkTarget {
-    #[serde(rename = "Target")]
-    pub(super) id: Option<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-pub(super) struct Endpoint {
-    #[serde(rename = "VirtualIPs")]
-    pub(super) vips: Option<Vec<VirtualIp>>,
-    #[serde(rename = "Ports")]
-    pub(super) ports: Option<Vec<PortConfig>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct PortConfig {
-    pub(super) protocol: String,
-    pub(super) publish_mode: String,
-    pub(super) target_port: u16,
-    pub(super) published_port: u16,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct VirtualIp {
-    #[serde(rename = "NetworkID")]
-    pub(super) network: String,
-    pub(super) addr: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -182,6 +135,7 @@ pub(super) struct Network {
     #[serde(alias = "ID")]
     pub(super) id: String,
     pub(super) driver: String,
+    pub(super) internal: bool,
     pub(super) options: Option<NetworkOptions>,
 }
 
@@ -216,23 +170,6 @@ struct IpamPool {
 pub(super) struct NetworkOptions {
     /// The name of heddle's network, as returned by `AllocateNetwork`.
     pub(super) name: Option<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Task {
-    #[serde(rename = "ServiceID")]
-    pub(super) service: String,
-    pub(super) desired_state: String,
-    pub(super) status: Status,
-    pub(super) networks_attachments: Option<Vec<Attachment>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Attachment {
-    pub(super) network: Network,
-    pub(super) addresses: Option<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]

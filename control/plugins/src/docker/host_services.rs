@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
-use client::objects::{BackendSpec, ServiceSpec};
+use client::objects::BackendSpec;
 
-use super::labels::{LABEL_KEYS, SWARM_KEYS};
 use super::services::{Failures, SyncError};
 use super::state::{Entry, StateFile};
-use super::swarm_api::{Services, SwarmService};
+use super::swarm_api::{Definition, Services, SwarmService};
+use super::translate::{LABEL_KEYS, SWARM_KEYS};
 use crate::Error;
 
 /// The time allowed for a changed service to reach the other hosts.
@@ -23,8 +23,8 @@ pub(super) struct HostServices {
     client: AsyncClient,
     /// The persistent list of the services that this host has created.
     state: StateFile,
-    /// The specifications of the owned services, as last applied.
-    applied: BTreeMap<String, ServiceSpec>,
+    /// The owned services, as last applied.
+    applied: BTreeMap<String, SwarmService>,
     applied_since_resync: BTreeSet<String>,
     last_resync: Instant,
 }
@@ -40,6 +40,10 @@ impl HostServices {
         self.state.network_names().is_empty()
     }
 
+    pub(super) fn definitions(&self) -> Vec<Definition> {
+        self.applied.values().map(SwarmService::to_definition).collect()
+    }
+
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
         if self.last_resync.elapsed() > RESYNC_INTERVAL {
             // Apply all services again periodically, because a user may have changed or removed one.
@@ -49,10 +53,10 @@ impl HostServices {
         let mut failures = self.delete_obsolete(|name| !desired.contains_key(name)).await;
         self.announce_backends(desired).await;
         for (name, service) in desired {
-            let Some(SwarmService { spec, .. }) = service else { continue };
+            let Some(service) = service else { continue };
             let is_applied =
-                self.applied_since_resync.contains(name) && self.applied.get(name) == Some(spec);
-            if !is_applied && let Err(error) = self.apply(name, spec.clone()).await {
+                self.applied_since_resync.contains(name) && self.applied.get(name) == Some(service);
+            if !is_applied && let Err(error) = self.apply(name, service.clone()).await {
                 failures.insert(name.clone(), error.to_string());
             }
         }
@@ -86,7 +90,7 @@ impl HostServices {
         for (name, service) in desired {
             let old_and_new = self.applied.get(name).zip(service.as_ref());
             if let Some(staged) =
-                old_and_new.and_then(|(old, new)| with_new_backends_draining(old, &new.spec))
+                old_and_new.and_then(|(old, new)| with_new_backends_draining(old, new))
             {
                 has_announced |= self.apply(name, staged).await.is_ok();
             }
@@ -103,7 +107,8 @@ impl HostServices {
         Ok(self.state.write(name, None)?)
     }
 
-    async fn apply(&mut self, name: &str, spec: ServiceSpec) -> Result<(), SyncError> {
+    async fn apply(&mut self, name: &str, service: SwarmService) -> Result<(), SyncError> {
+        let spec = &service.spec;
         let is_owned_here = self.state.find(name).is_some();
         match self.client.service(name).await? {
             // The swarm watcher on another manager has created the service.
@@ -111,31 +116,32 @@ impl HostServices {
             Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
                 let owned_keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();
-                self.client.update_service(&spec, &owned_keys).await?;
+                self.client.update_service(spec, &owned_keys).await?;
             }
             None => {
                 // Write the state file before creating the service, so that a crash leaves no service without an owner.
                 self.state.write(name, Some(Entry::owned(&spec.network)))?;
-                if let Err(error) = self.client.create_service(&spec).await {
+                if let Err(error) = self.client.create_service(spec).await {
                     self.state.write(name, None)?;
                     return Err(error.into());
                 }
             }
         }
-        self.applied.insert(name.to_owned(), spec);
+        self.applied.insert(name.to_owned(), service);
         self.applied_since_resync.insert(name.to_owned());
         Ok(())
     }
 }
 
 /// A copy of `new` in which the backends that are not in `old` are draining; `None` if no backend was added.
-fn with_new_backends_draining(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
+fn with_new_backends_draining(old: &SwarmService, new: &SwarmService) -> Option<SwarmService> {
     let drain_if_new = |backend: &BackendSpec| match backend {
-        BackendSpec::Address { address, .. } if !old.backends.contains(backend) => {
+        BackendSpec::Address { address, .. } if !old.spec.backends.contains(backend) => {
             BackendSpec::Address { address: *address, state: "draining" }
         }
         backend => backend.clone(),
     };
-    let backends: Vec<_> = new.backends.iter().map(drain_if_new).collect();
-    (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })
+    let mut staged = new.clone();
+    staged.spec.backends = new.spec.backends.iter().map(drain_if_new).collect();
+    (staged != *new).then_some(staged)
 }

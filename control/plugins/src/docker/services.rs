@@ -5,7 +5,7 @@
 //! Every manager's watcher submits the services to the cluster, which owns them. On every node, the
 //! watcher also announces the local [`tasks`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,17 +15,18 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::{Network, NodeState, Service, Swarm};
+use super::engine_objects::{NodeState, Swarm};
 use super::error::WriteError;
 use super::host_services::HostServices;
-use super::labels::{self, DesiredSpecs};
 use super::pacing::Pacing;
-use super::swarm_api::{self, Services};
+use super::problems::Problems;
+use super::swarm_api::{self, Services, Status};
 use super::tasks;
+use super::translate::{Context, SwarmObjects, Translation, translate};
 use crate::Error;
 
-/// The name under which errors are logged that do not belong to one service.
-const GENERAL_ERROR_KEY: &str = "the swarm's services";
+/// The subject of problems that do not belong to one service.
+const ALL_SERVICES: &str = "all services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time allowed for heddle's cluster to promote a host after its node has become a swarm manager.
@@ -61,7 +62,10 @@ pub struct Watcher {
     last_submission: Option<Submission>,
     /// The time since which this node has been a swarm manager without being promoted to manager of heddle's cluster.
     unpromoted_since: Option<Instant>,
-    logged_failures: Failures,
+    /// The problems of single services, as of the last successful poll.
+    service_problems: Problems,
+    /// The problems that the log and the daemon have.
+    reported_problems: Problems,
 }
 
 /// The last list of swarm services that was submitted to heddle's cluster and fully processed, with its errors and time.
@@ -77,7 +81,7 @@ struct SwarmSnapshot {
     revision: Option<u64>,
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
-    desired: DesiredSpecs,
+    translation: Translation,
     /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to the stale
     /// side of a swarm that was split by `--force-new-cluster`.
     awaits_promotion: bool,
@@ -94,7 +98,8 @@ impl Watcher {
             host_services: HostServices::open(api, state)?,
             last_submission: None,
             unpromoted_since: None,
-            logged_failures: Failures::new(),
+            service_problems: Problems::default(),
+            reported_problems: Problems::default(),
         })
     }
 
@@ -117,11 +122,11 @@ impl Watcher {
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
                     if self.host_services.is_empty() && self.last_submission.is_none() =>
                 {
-                    Ok(Failures::new())
+                    Ok(Problems::default())
                 }
                 Err(error) => Err(error),
             };
-            self.log_failures(result);
+            self.report(result).await;
             tokio::time::sleep(pacing.interval()).await;
         }
     }
@@ -130,9 +135,11 @@ impl Watcher {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
         // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
-        let (swarm, desired) = match state {
+        let (swarm, translation) = match state {
             NodeState::Manager => {
-                (self.engine.get_json::<Swarm>("/swarm").await?.id, self.fetch_services().await?)
+                let swarm = self.engine.get_json::<Swarm>("/swarm").await?.id;
+                let context = self.context(&status, &swarm).await?;
+                (swarm, translate(&self.fetch_objects().await?, &context))
             }
             _ => Default::default(),
         };
@@ -140,47 +147,54 @@ impl Watcher {
             status.local_member().filter(|this_host| this_host.node_in(&swarm).is_some());
         let awaits_promotion =
             this_host.is_some_and(|this_host| this_host.role == ClusterRole::Worker);
-        Ok(SwarmSnapshot { state, revision: status.revision, swarm, desired, awaits_promotion })
+        Ok(SwarmSnapshot { state, revision: status.revision, swarm, translation, awaits_promotion })
     }
 
-    async fn fetch_services(&self) -> Result<DesiredSpecs, SyncError> {
-        let services: Vec<Service> = self.engine.list("/services", &json!({})).await?;
-        if services.is_empty() {
-            return Ok(DesiredSpecs::new());
+    async fn context(&self, status: &Status, swarm: &str) -> Result<Context, SyncError> {
+        if status.revision.is_none() {
+            let definitions = self.host_services.definitions();
+            let has_older_hosts = !status.members.is_empty();
+            return Ok(Context { definitions, has_older_hosts, ..Context::default() });
         }
-        let networks: Vec<Network> =
-            self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
-        let heddle_networks = networks.iter().filter(|net| labels::heddle_name(net).is_some());
-        let heddle_networks: BTreeSet<_> = heddle_networks.map(|network| &network.id).collect();
-        let uses_heddle = |service: &&Service| {
-            let mut attachments = service.spec.task_template.networks.iter().flatten();
-            attachments
-                .any(|target| target.id.as_ref().is_some_and(|id| heddle_networks.contains(id)))
-        };
-        let service_ids: Vec<_> =
-            services.iter().filter(uses_heddle).map(|service| &service.id).collect();
-        let tasks = match service_ids.is_empty() {
-            true => Vec::new(),
-            false => self.engine.list("/tasks", &json!({ "service": service_ids })).await?,
-        };
-        Ok(labels::desired(&services, &networks, &tasks))
+        let definitions = swarm_api::definitions(&self.client).await?;
+        // A member is bound to its node only by `swarm_setup`, which implies that it follows the engine's events. While there are older
+        // managers, all tasks are listed as they list them, or each would undo the other's definitions.
+        let nodes = status.members.iter().filter_map(|member| member.node_in(swarm));
+        let announcing_nodes = nodes.filter(|_| definitions.shared_ports).map(str::to_owned);
+        Ok(Context {
+            announcing_nodes: announcing_nodes.collect(),
+            has_shared_ports: definitions.shared_ports,
+            has_older_hosts: !definitions.shared_ports,
+            definitions: definitions.services,
+        })
     }
 
-    async fn reconcile(&mut self, snapshot: SwarmSnapshot) -> Result<Failures, SyncError> {
-        let (mut services, mut failures) = (Services::new(), Failures::new());
+    /// Lists the swarm's objects, with one request to the swarm's leader for each kind. A filter by service would add one per service.
+    async fn fetch_objects(&self) -> Result<SwarmObjects, SyncError> {
+        let services = self.engine.list("/services", &json!({})).await?;
+        if services.is_empty() {
+            return Ok(SwarmObjects::default());
+        }
+        let networks = self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
+        let mut objects = SwarmObjects { services, networks, tasks: Vec::new() };
+        if objects.has_heddle_network() {
+            objects.tasks = self.engine.list("/tasks", &json!({})).await?;
+        }
+        Ok(objects)
+    }
+
+    async fn reconcile(&mut self, snapshot: SwarmSnapshot) -> Result<Problems, SyncError> {
         self.unpromoted_since =
             self.unpromoted_since.or(Some(Instant::now())).filter(|_| snapshot.awaits_promotion);
         match self.unpromoted_since {
             Some(since) if since.elapsed() > PROMOTION_TIMEOUT => {
                 return Err(SyncError::NotPromoted);
             }
-            Some(_) => return Ok(failures),
+            Some(_) => return Ok(Problems::default()),
             None => {}
         }
-        for (name, service) in snapshot.desired {
-            failures.extend(service.as_ref().err().map(|error| (name.clone(), error.to_string())));
-            services.insert(name, service.ok());
-        }
+        let Translation { services, swarm_names, mut problems } = snapshot.translation;
+        let mut failures = Failures::new();
         match (snapshot.state, snapshot.revision) {
             (NodeState::Manager, Some(revision)) => {
                 failures.extend(
@@ -192,7 +206,12 @@ impl Watcher {
             (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
             _ => failures.extend(self.host_services.reconcile(&services).await),
         }
-        Ok(failures)
+        for (name, cause) in &failures {
+            let fix =
+                "change the service, or remove what conflicts with it: see `heddle service ls`";
+            problems.add_service(swarm_names.get(name).unwrap_or(name), cause, fix);
+        }
+        Ok(problems)
     }
 
     async fn submit(
@@ -215,19 +234,29 @@ impl Watcher {
         Ok(failures)
     }
 
-    /// Logs each distinct error of a service once, until the service is in sync again.
-    fn log_failures(&mut self, result: Result<Failures, SyncError>) {
-        let failures = result.unwrap_or_else(|error| {
-            let mut failures = self.logged_failures.clone();
-            failures.insert(GENERAL_ERROR_KEY.to_owned(), error.to_string());
-            failures
-        });
-        for (name, error) in &failures {
-            if self.logged_failures.get(name) != Some(error) {
-                tracing::warn!(name, %error, "cannot synchronize swarm service");
+    /// Logs each distinct problem once, and gives the daemon the current ones.
+    async fn report(&mut self, result: Result<Problems, SyncError>) {
+        let problems = match result {
+            Ok(problems) => {
+                self.service_problems = problems.clone();
+                problems
             }
+            Err(error) => {
+                let mut problems = self.service_problems.clone();
+                let fix =
+                    "check Docker with `docker node ls`, and heddle with `heddle cluster status`";
+                problems.add(ALL_SERVICES, &format!("not kept up to date: {error}"), fix);
+                problems
+            }
+        };
+        if problems == self.reported_problems {
+            return;
         }
-        self.logged_failures = failures;
+        problems.log_new(&self.reported_problems);
+        if let Err(error) = swarm_api::put_swarm(&self.client, "problems", &json!(problems)).await {
+            tracing::debug!(%error, "cannot report the swarm's problems");
+        }
+        self.reported_problems = problems;
     }
 }
 

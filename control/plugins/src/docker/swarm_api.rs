@@ -65,6 +65,42 @@ pub(super) struct SwarmService {
 /// Swarm services by their names in heddle. `None` leaves the service's current definition unchanged.
 pub(super) type Services = BTreeMap<String, Option<SwarmService>>;
 
+/// The response of `GET /v1/swarm/services`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Definitions {
+    /// Whether all members accept a published port in several networks.
+    pub(super) shared_ports: bool,
+    pub(super) services: Vec<Definition>,
+}
+
+/// How a swarm service is currently defined in one network.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Definition {
+    /// The service's name in heddle.
+    pub(super) name: String,
+    /// The service's ID in the swarm.
+    pub(super) id: String,
+    pub(super) network: String,
+    pub(super) vips: Vec<IpAddr>,
+    /// The host ports that are published through the network.
+    pub(super) published: Vec<u16>,
+}
+
+impl SwarmService {
+    /// The definition that results from this service.
+    pub(super) fn to_definition(&self) -> Definition {
+        let ports = config::Service::from_json(json!(self.spec)).map(|service| service.ports);
+        let published = ports.into_iter().flatten().filter_map(|listener| listener.published);
+        Definition {
+            name: self.spec.name.clone(),
+            id: self.id.clone(),
+            network: self.spec.network.clone(),
+            vips: self.spec.vip.clone(),
+            published: published.filter_map(|published| published.port).collect(),
+        }
+    }
+}
+
 #[derive(Debug, Deserialize)]
 pub(super) struct SubmitReply {
     pub(super) complete: bool,
@@ -90,6 +126,10 @@ pub(super) enum TaskState {
 
 pub(super) async fn status(client: &AsyncClient) -> Result<Status> {
     Ok(serde_json::from_value(client.call(Method::GET, "/v1/swarm", None).await?)?)
+}
+
+pub(super) async fn definitions(client: &AsyncClient) -> Result<Definitions> {
+    Ok(serde_json::from_value(client.call(Method::GET, "/v1/swarm/services", None).await?)?)
 }
 
 /// Submits a swarm's services to the cluster. `revision` must come from a [`status`] call made before the services were read from Docker.

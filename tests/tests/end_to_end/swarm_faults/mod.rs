@@ -5,6 +5,7 @@
 mod clients;
 mod membership;
 mod swarm;
+mod updates;
 
 use tests::prelude::*;
 

@@ -392,6 +392,38 @@ fn remote_service_overlapping_a_published_port_range_is_excluded() {
 }
 
 #[test]
+fn host_mode_port_belongs_to_the_hosts_that_have_a_backend() {
+    let container_port = |name: &str, backend: &str| {
+        let ports = json!([{ "target": 80, "published": 8080, "mode": "host" }]);
+        let backends = json!([{ "endpoint": backend }]);
+        json!({ "name": name, "network": "far", "mode": "dnsrr", "ports": ports, "backends": backends })
+    };
+    let published = |node: &TestDaemon| {
+        let services = node.model().services.values().filter(|service| service.spec.is_published());
+        Vec::from_iter(services.map(|service| service.spec.name.clone()))
+    };
+    let mut node = start_host(2);
+    let mut balanced = body("balanced", 200, 8080);
+    balanced["ports"][0]["mode"] = "host".into();
+    balanced["backends"] = json!([{ "endpoint": "web-3" }, { "endpoint": "late" }]);
+    advertise(&mut node, 1, &[container_port("first", "web-1")]);
+    advertise(&mut node, 3, &[balanced]);
+    node.add(Kind::Service, container_port("own", "web-2"));
+    node.daemon.cluster.apply_records(&mut node.daemon.local);
+    assert_eq!(published(&node), ["own"]);
+    assert!(node.model().services.contains_key("balanced"), "its VIP works on every host");
+    assert_eq!(node.daemon.ignored_services().count(), 0);
+
+    node.daemon.remove(Kind::Service, "own").unwrap();
+    node.add(Kind::Endpoint, memory_endpoint("far", "late"));
+    node.daemon.cluster.apply_records(&mut node.daemon.local);
+    assert_eq!(published(&node), ["balanced"]);
+    node.daemon.remove(Kind::Endpoint, "late").unwrap();
+    node.daemon.cluster.apply_records(&mut node.daemon.local);
+    assert!(published(&node).is_empty());
+}
+
+#[test]
 fn many_remote_services_are_added_and_removed_at_once() {
     let mut node = start_host(1);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));

@@ -1,0 +1,63 @@
+//! The `heddle.*` labels of a swarm service, which are the flags of `heddle service create`.
+
+use client::objects::Keys;
+use client::service_flags::{FlagError, parse_flags};
+use config::service::Listener;
+use serde_json::json;
+use thiserror::Error;
+
+use crate::docker::swarm_objects::Service;
+
+const LABEL_PREFIX: &str = "heddle.";
+/// The `[[service]]` settings that are taken from the swarm service's definition, and that labels cannot set.
+pub(in crate::docker) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
+/// The `[[service]]` settings that `heddle.*` labels can set.
+pub(in crate::docker) const LABEL_KEYS: [&str; 7] =
+    ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
+
+#[derive(Debug, Error)]
+pub(super) enum LabelError {
+    #[error(transparent)]
+    Flag(#[from] FlagError),
+    #[error("`{0}` comes from the swarm and cannot be set by a label")]
+    SwarmKey(&'static str),
+    #[error("the label `heddle.port` is invalid: {0}")]
+    Ports(String),
+}
+
+/// What a service's labels set.
+pub(super) struct Labels {
+    /// The only ports to serve, from `heddle.port`, which separates them by spaces.
+    pub(super) ports: Option<Vec<Listener>>,
+    /// The other keys of `[[service]]`.
+    pub(super) keys: Keys,
+}
+
+impl Labels {
+    pub(super) fn of(service: &Service) -> Result<Self, LabelError> {
+        let mut flags = Vec::new();
+        let mut has_ports = false;
+        for (label, value) in service.spec.labels.iter().flatten() {
+            match label.strip_prefix(LABEL_PREFIX) {
+                Some("port") => {
+                    has_ports = true;
+                    flags.extend(value.split_whitespace().map(|port| ("port", port)));
+                }
+                Some(flag) => flags.push((flag, value)),
+                None => {}
+            }
+        }
+        let mut keys = parse_flags(flags.into_iter())?;
+        if let Some(key) = SWARM_KEYS.into_iter().find(|key| keys.contains_key(*key)) {
+            return Err(LabelError::SwarmKey(key));
+        }
+        if !has_ports {
+            return Ok(Self { ports: None, keys });
+        }
+        let ports = keys.remove("ports").unwrap_or_else(|| json!([]));
+        let body = json!({ "name": "any", "network": "any", "mode": "dnsrr", "ports": ports });
+        let service = config::Service::from_json(body)
+            .map_err(|problems| LabelError::Ports(base::join_errors(&problems)))?;
+        Ok(Self { ports: Some(service.ports), keys })
+    }
+}

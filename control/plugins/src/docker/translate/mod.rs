@@ -1,0 +1,264 @@
+//! The translation of a swarm's services and tasks into heddle's services. It is a pure function.
+//!
+//! A swarm service becomes one heddle service in each heddle network that it or one of its live tasks has. The pair of the two IDs
+//! identifies that service. Its name and its published ports stay as they are while it exists, so no update resets a connection.
+//!
+//! These are the fields of swarmkit's `api/specs.proto` and `api/objects.proto` that affect a service's traffic:
+//!
+//! | field | use |
+//! |---|---|
+//! | `TaskSpec.networks`, `ServiceSpec.networks`, `Task.networks` | the networks, and the tasks' addresses |
+//! | `NetworkAttachmentConfig.aliases`, `ContainerSpec.hostname`, `hosts`, `dns_config` | the engine's DNS serves them on any driver |
+//! | `NetworkAttachmentConfig.driver_attachment_opts`, `addresses` | the engine passes them to `CreateEndpoint` |
+//! | `Endpoint.virtual_ips`, which follow from `EndpointSpec.mode` | `vip`, or `mode = "dnsrr"` |
+//! | `Endpoint.ports`, which follow from `EndpointSpec.ports` | [`listeners`]. The engine passes those of `mode=host` to `ProgramExternalConnectivity`, and its ingress network serves those of SCTP |
+//! | `ContainerSpec.stop_grace_period` | `drain` |
+//! | `ContainerSpec.healthcheck`, `stop_signal` | each task's node reports its state: [`tasks`](super::tasks) |
+//! | `Task.desired_state` | a task that the swarm is about to stop drains |
+//! | `ServiceSpec.annotations` | the name, and [`labels`] |
+//! | `ServiceSpec.mode`, `update`, `rollback`, `TaskSpec.placement`, `restart` | they only decide which tasks exist |
+
+mod labels;
+mod listeners;
+mod placement;
+mod task_errors;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use client::objects::{BackendSpec, ServiceSpec};
+use config::service::Listener;
+
+pub(super) use labels::{LABEL_KEYS, SWARM_KEYS};
+
+use super::driver::object_name;
+use super::engine_objects::Network;
+use super::problems::Problems;
+use super::swarm_api::{Definition, Services, SwarmService};
+use super::swarm_objects::{Service, Task};
+use labels::Labels;
+use placement::{HeddleNetwork, Placement};
+
+/// How much longer than its grace period a task keeps its connections. The swarm waits 2 s before the stop signal, and the engine may be slow.
+const DRAIN_MARGIN: Duration = Duration::from_secs(20);
+/// The default of `drain`.
+const MIN_DRAIN: Duration = Duration::from_secs(30);
+/// The `drain` of tasks whose grace period is unlimited.
+const MAX_DRAIN: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// A swarm's objects, as one of its managers lists them.
+#[derive(Default)]
+pub(super) struct SwarmObjects {
+    pub(super) services: Vec<Service>,
+    pub(super) networks: Vec<Network>,
+    pub(super) tasks: Vec<Task>,
+}
+
+impl SwarmObjects {
+    pub(super) fn has_heddle_network(&self) -> bool {
+        self.networks.iter().any(|network| HeddleNetwork::of(network).is_some())
+    }
+}
+
+/// What the translation needs to know of heddle.
+#[derive(Default)]
+pub(super) struct Context {
+    /// The services as they are defined now.
+    pub(super) definitions: Vec<Definition>,
+    /// Whether all hosts accept a published port in several networks.
+    pub(super) has_shared_ports: bool,
+    /// Whether some host may run version 0.3.0 or earlier.
+    pub(super) has_older_hosts: bool,
+    /// The IDs of the nodes whose hosts announce their own tasks as backends.
+    pub(super) announcing_nodes: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Translation {
+    pub(super) services: Services,
+    /// The name in the swarm of each of `services`.
+    pub(super) swarm_names: BTreeMap<String, String>,
+    pub(super) problems: Problems,
+}
+
+pub(super) fn translate(swarm: &SwarmObjects, context: &Context) -> Translation {
+    let index = Index::new(swarm, context);
+    let mut translation = Translation::default();
+    for service in &swarm.services {
+        if let Some(name) = &service.spec.name {
+            translation.add_service(&index, service, name);
+        }
+    }
+    translation
+}
+
+/// The inputs by their IDs.
+struct Index<'a> {
+    context: &'a Context,
+    /// `None` for the networks of other drivers.
+    networks: BTreeMap<&'a str, Option<HeddleNetwork<'a>>>,
+    tasks: BTreeMap<&'a str, Vec<&'a Task>>,
+    definitions: BTreeMap<&'a str, Vec<&'a Definition>>,
+    /// The addresses that the swarm has allocated, each with its network's ID.
+    allocated: BTreeSet<(&'a str, IpAddr)>,
+}
+
+impl<'a> Index<'a> {
+    fn new(swarm: &'a SwarmObjects, context: &'a Context) -> Self {
+        let networks = swarm.networks.iter();
+        let networks = networks.map(|network| (&*network.id, HeddleNetwork::of(network))).collect();
+        let mut tasks = BTreeMap::<_, Vec<_>>::new();
+        for task in &swarm.tasks {
+            tasks.entry(&*task.service).or_default().push(task);
+        }
+        let mut definitions = BTreeMap::<_, Vec<_>>::new();
+        for definition in &context.definitions {
+            definitions.entry(&*definition.id).or_default().push(definition);
+        }
+        let live_tasks = swarm.tasks.iter().filter(|task| task.is_live());
+        let vips = swarm.services.iter().flat_map(Service::vips);
+        let allocated = live_tasks.flat_map(Task::addresses).chain(vips).collect();
+        Self { context, networks, tasks, definitions, allocated }
+    }
+
+    fn heddle_networks(&self, ids: impl Iterator<Item = &'a str>) -> BTreeSet<HeddleNetwork<'a>> {
+        ids.filter_map(|id| *self.networks.get(id)?).collect()
+    }
+}
+
+/// One swarm service with everything that belongs to it.
+struct Source<'a> {
+    service: &'a Service,
+    live_tasks: Vec<&'a Task>,
+    definitions: &'a [&'a Definition],
+}
+
+impl Translation {
+    fn add_service<'a>(&mut self, index: &'a Index<'a>, service: &'a Service, name: &str) {
+        let tasks = index.tasks.get(&*service.id).map_or(&[][..], Vec::as_slice);
+        let source = Source {
+            service,
+            live_tasks: tasks.iter().copied().filter(|task| task.is_live()).collect(),
+            definitions: index.definitions.get(&*service.id).map_or(&[][..], Vec::as_slice),
+        };
+        // Docker lists no swarm networks while the swarm has no leader.
+        if service.network_ids().any(|id| !index.networks.contains_key(id)) {
+            let cause = "Docker does not list one of its networks";
+            let fix = "check the swarm's managers with `docker node ls`";
+            return self.keep_unchanged(&source, name, cause, fix);
+        }
+        let placement = Placement::of(index, &source);
+        if placement.networks.is_empty() {
+            return;
+        }
+        task_errors::report(name, tasks, &mut self.problems);
+        let labels = match Labels::of(service) {
+            Ok(labels) => labels,
+            Err(error) => {
+                let fix = format!("correct it with `docker service update --label-add … {name}`");
+                return self.keep_unchanged(&source, name, &error.to_string(), &fix);
+            }
+        };
+        let mut is_name_taken = placement.networks.iter().any(|network| {
+            source.definition_in(*network).is_some_and(|definition| definition.name == name)
+        });
+        for &network in &placement.networks {
+            let heddle_name = match source.definition_in(network) {
+                Some(definition) => definition.name.clone(),
+                None if !is_name_taken && config::is_name(name) => {
+                    is_name_taken = true;
+                    name.to_owned()
+                }
+                None => format!("{}-{}", object_name(&service.id), network.short_id()),
+            };
+            let vip = source.vip_in(index, network);
+            let mut options = labels.keys.clone();
+            let is_publishing = placement.publishing.contains(&network);
+            let ports = source.listeners(index.context, &labels, is_publishing);
+            options.insert("ports".to_owned(), ports.into_iter().map(Listener::to_json).collect());
+            if let Some(drain) = source.drain_time() {
+                options.entry("drain").or_insert_with(|| format!("{}s", drain.as_secs()).into());
+            }
+            let spec = ServiceSpec {
+                name: heddle_name.clone(),
+                network: network.name.to_owned(),
+                mode: vip.is_empty().then_some("dnsrr"),
+                vip,
+                ports: Vec::new(),
+                backends: source.listed_backends(index.context, network),
+                options,
+            };
+            self.swarm_names.insert(heddle_name.clone(), name.to_owned());
+            self.services.insert(heddle_name, Some(SwarmService { id: service.id.clone(), spec }));
+        }
+    }
+
+    /// Keeps the definitions of a service that cannot be translated, and reports why.
+    fn keep_unchanged(&mut self, source: &Source<'_>, name: &str, cause: &str, fix: &str) {
+        let defined_names = source.definitions.iter().map(|definition| &*definition.name);
+        // A service that a single host owns has no known definition after a restart.
+        for name in defined_names.chain([name]) {
+            self.services.entry(name.to_owned()).or_insert(None);
+        }
+        self.problems.add_service(name, cause, fix);
+    }
+}
+
+impl<'a> Source<'a> {
+    fn definition_in(&self, network: HeddleNetwork<'_>) -> Option<&'a Definition> {
+        self.definitions.iter().copied().find(|definition| definition.network == network.name)
+    }
+
+    /// The swarm releases a VIP when an update removes its network, but the engines resolve to it until the last task there has stopped.
+    /// So it stays, unless the swarm has allocated it again.
+    fn vip_in(&self, index: &Index<'_>, network: HeddleNetwork<'_>) -> Vec<IpAddr> {
+        if self.service.network_ids().any(|id| id == network.id) {
+            let mut vips = self.service.vips();
+            return Vec::from_iter(vips.find(|(id, _)| *id == network.id).map(|(_, vip)| vip));
+        }
+        let old_vips = self.definition_in(network).into_iter().flat_map(|old| &old.vips);
+        old_vips.copied().filter(|vip| !index.allocated.contains(&(network.id, *vip))).collect()
+    }
+
+    fn listeners(&self, context: &Context, labels: &Labels, is_publishing: bool) -> Vec<Listener> {
+        let Some(listed) = &labels.ports else {
+            let ports = self.service.endpoint.ports.as_deref().filter(|_| is_publishing);
+            let mut published = self.definitions.iter().map(|definition| &definition.published[..]);
+            let published = published.find(|ports| !ports.is_empty()).unwrap_or_default();
+            let is_complete = !context.has_older_hosts;
+            return listeners::for_all_ports(ports.unwrap_or_default(), published, is_complete);
+        };
+        if is_publishing {
+            return listed.clone();
+        }
+        let targets = config::Service::distinct_listeners(listed);
+        targets.map(|listener| Listener { published: None, ..*listener }).collect()
+    }
+
+    /// A drain time that outlasts the grace period of every task; `None` if the default does.
+    fn drain_time(&self) -> Option<Duration> {
+        let task_specs = self.live_tasks.iter().map(|task| &task.spec);
+        let specs = task_specs.chain([&self.service.spec.task_template]);
+        let grace_period = specs.map(|spec| spec.grace_period()).max()?;
+        let drain = grace_period.saturating_add(DRAIN_MARGIN).min(MAX_DRAIN);
+        (drain > MIN_DRAIN).then_some(drain)
+    }
+
+    /// The running tasks that a definition lists: those that are about to be stopped, and those that their host does not announce.
+    fn listed_backends(&self, context: &Context, network: HeddleNetwork<'_>) -> Vec<BackendSpec> {
+        let mut backends = BTreeMap::new();
+        for task in self.live_tasks.iter().filter(|task| task.is_running()) {
+            if task.is_wanted() && context.announcing_nodes.contains(&task.node) {
+                continue;
+            }
+            let state = if task.is_wanted() { "active" } else { "draining" };
+            let address = task.addresses().find(|(id, _)| *id == network.id);
+            backends.extend(address.map(|(_, address)| (address, state)));
+        }
+        let backends = backends.into_iter().take(config::service::MAX_BACKENDS);
+        backends.map(|(address, state)| BackendSpec::Address { address, state }).collect()
+    }
+}
