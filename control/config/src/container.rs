@@ -1,5 +1,5 @@
-//! Container names and labels, stored as endpoint aliases. The container plug-ins name an endpoint after an ID and put the container's name
-//! in its first alias, so that the name is stored and replicated with the endpoint.
+//! Container names, stored as endpoint aliases, and the encoding of container labels as selectors. The container plug-ins name an endpoint
+//! after an ID and put the container's name in its first alias, so that the name is stored and replicated with the endpoint.
 
 use base::hash::fnv1a;
 
@@ -14,10 +14,10 @@ const MIN_HEX_ID_LEN: usize = 12;
 const POD_SUFFIX: &str = ".pod";
 /// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
 const POD_NAME_KEPT_SUFFIX_LEN: usize = 8;
-/// The suffix of an alias that encodes a container label. It cannot collide with a host name, since those have no underscore.
+/// The suffix of a selector, which encodes a container label. It cannot collide with a host name, since those have no underscore.
 const LABEL_SUFFIX: &str = "._label";
 
-/// Encodes a container label as the alias `VALUE.KEY._label`, by which services select containers. A hash replaces the label if that form
+/// Encodes a container label as the selector `VALUE.KEY._label`, by which services select containers. A hash replaces the label if that form
 /// is ambiguous or not a valid name. The encoding must be the same in every version.
 pub fn label_alias(key: &str, value: &str) -> String {
     let alias = format!("{value}.{key}{LABEL_SUFFIX}");
@@ -27,7 +27,8 @@ pub fn label_alias(key: &str, value: &str) -> String {
     format!("{:016x}{LABEL_SUFFIX}", fnv1a(format!("{key}={value}").bytes()))
 }
 
-/// Whether an alias encodes a container label. Such an alias is not served in DNS, and is replicated only while a service selects it.
+/// Whether a name is a selector. In files, in the cluster's records and from older clients, selectors are listed among the aliases. They
+/// are never served in DNS or shown to read-only clients, and are replicated only while a service selects them.
 pub fn is_label(alias: &str) -> bool {
     alias.ends_with(LABEL_SUFFIX)
 }

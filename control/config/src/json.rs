@@ -4,7 +4,8 @@
 use crate::document::fields::{Fields, unknown_key};
 use crate::document::{Node, Path};
 use crate::{
-    NETWORK, Network, PEER, PORT, Peer, Port, Problem, REMOTE, Remote, SERVICE, Schema, Service,
+    ENDPOINT, NETWORK, Network, PEER, Peer, Port, Problem, REMOTE, Remote, SERVICE, Schema,
+    Selectors, Service,
 };
 
 impl Network {
@@ -15,9 +16,13 @@ impl Network {
 }
 
 impl Port {
-    /// Reads an endpoint from an API body: JSON with the keys of `[[port]]`.
+    /// Reads an endpoint from an API body: JSON with the keys of `[[port]]`. Its selectors are only validated:
+    /// [`Selectors::from_json`] reads them.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        read_object(json, &PORT, Self::read)
+        read_object(json, &ENDPOINT, |fields| {
+            Selectors::validate(fields);
+            Self::read(fields)
+        })
     }
 }
 

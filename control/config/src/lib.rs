@@ -12,7 +12,7 @@
 //! | `schema` | the untyped description of tables and keys |
 //! | `document` | the tree, the `keys!` macro, readers for tables and values, and error reports |
 //! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
-//! | [`container`] | the names of containers, as aliases of their endpoints |
+//! | [`container`] | the names and labels of containers, as aliases and selectors of their endpoints |
 //! | `validator` | validation across objects |
 //! | `file`, `json`, `mistakes` | the entry points: [`Config::load`] and each object's `from_json` |
 //! | `reference` | the JSON schema and the man page |
@@ -72,6 +72,7 @@ pub use port::keys::PORT;
 pub use port::limits::{Limits, Rates};
 pub use port::mirror::Mirror;
 pub use port::remote::{REMOTE, Remote};
+pub use port::selectors::{ENDPOINT, Selectors};
 pub use port::{Address, BadAddress, Port};
 pub use reference::{json_schema, manual_page};
 pub use schema::Schema;

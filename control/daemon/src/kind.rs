@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use config::{Problem, Step};
+use config::{Problem, Selectors, Step};
 use dataplane::ids::{MacAddr, Vni};
 use derive_more::Display;
 use model::store::Edit;
@@ -17,7 +17,7 @@ pub enum Kind {
     Peer,
     /// With the keys of `[[network]]`.
     Network,
-    /// With the keys of `[[port]]`.
+    /// With the keys of `[[port]]`, and `selectors`.
     Endpoint,
     /// With the keys of `[[remote]]`, and a name that is unique among the remotes created at run
     /// time.
@@ -32,7 +32,7 @@ impl Kind {
         match self {
             Self::Peer => &config::PEER,
             Self::Network => &config::NETWORK,
-            Self::Endpoint => &config::PORT,
+            Self::Endpoint => &config::ENDPOINT,
             Self::Remote => &config::REMOTE,
             Self::Service => &config::SERVICE,
         }
@@ -45,6 +45,7 @@ impl Kind {
             Self::Endpoint => model.endpoints.get(name).map(|endpoint| {
                 let mut json = endpoint.spec.to_json();
                 json["origin"] = json!(endpoint.origin);
+                json[Selectors::KEY] = json!(model.selectors_of(name));
                 json["mac"] = endpoint.mac.to_string().into();
                 json["address"] = endpoint.addresses.iter().map(ToString::to_string).collect();
                 json

@@ -130,7 +130,8 @@ impl Model {
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 
-    /// The names of the local and remote endpoints that have the alias `target`, each with the index of that alias in its alias list.
+    /// The names of the local and remote endpoints that have the alias or selector `target`, each with its index in the endpoint's
+    /// aliases, which are followed by its selectors.
     pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
         let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
         let with_alias_index = |key: MacKey| {
@@ -140,7 +141,13 @@ impl Model {
             };
             Some((name, aliases.iter().position(|other| other == alias)?))
         };
-        self.whereabouts.hash_matches(segment, alias).filter_map(with_alias_index).collect()
+        let with_selector_index = |(name, position): (&String, usize)| {
+            let endpoint = self.endpoints.get(name).filter(|found| found.segment == segment)?;
+            Some((&endpoint.spec.name, endpoint.spec.aliases.len() + position))
+        };
+        let by_alias = self.whereabouts.hash_matches(segment, alias).filter_map(with_alias_index);
+        let by_selector = self.selector_index.endpoints_with(alias).filter_map(with_selector_index);
+        by_alias.chain(by_selector).collect()
     }
 
     fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {

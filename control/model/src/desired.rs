@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use config::{Config, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings};
+use config::{
+    Config, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings, Selectors,
+};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use thiserror::Error;
@@ -76,6 +78,8 @@ impl Skipped {
 pub struct Desired {
     pub(crate) networks: Vec<(Origin, Network)>,
     pub(crate) ports: Vec<(Origin, config::Port)>,
+    /// The selectors of the ports that were created at run time, by name.
+    pub(crate) selectors: Vec<(String, Selectors)>,
     pub(crate) underlay: Option<config::Underlay>,
     pub(crate) peers: Vec<(Origin, config::Peer)>,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
@@ -201,7 +205,12 @@ impl Desired {
                 self.routings.extend(routing.map(|routing| (object.name().to_owned(), routing)));
                 Ok(())
             }
-            Stored::Endpoint(_) => self.add_port(config::Port::from_json(body)?),
+            Stored::Endpoint(_) => {
+                self.add_port(config::Port::from_json(body)?)?;
+                let selectors = Selectors::from_json(object.body());
+                self.selectors.push((object.name().to_owned(), selectors));
+                Ok(())
+            }
             Stored::Remote(_) => {
                 self.add_remote(Origin::Api, Arc::new(config::Remote::from_json(body)?))
             }

@@ -144,11 +144,7 @@ impl Model {
             changes.extend(change_between(old, new, Change::PeerAdded, to_change));
         }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
-        for new in new.endpoints.values() {
-            let old = old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id);
-            let to_change = |old, new| Change::EndpointChanged { old, new };
-            changes.extend(change_between(old, new, Change::EndpointAdded, to_change));
-        }
+        changes.extend(new.endpoints.values().filter_map(|e| diff_endpoint(old, new, e)));
         let to_change = |old, new| Change::RemoteChanged { old, new };
         let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
         changes.extend(diff_map(&old.remotes, &new.remotes, added, to_change, removed));
@@ -186,6 +182,15 @@ fn diff_map<K: Ord, T: Eq>(
         }
     }
     updates.into_iter().chain(removals)
+}
+
+fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Change> {
+    let name = &new.spec.name;
+    match old.endpoints.get(name).filter(|before| before.id == new.id) {
+        None => Some(Change::EndpointAdded(new.clone())),
+        Some(before) if before == new && old.selectors_of(name) == next.selectors_of(name) => None,
+        Some(before) => Some(Change::EndpointChanged { old: before.clone(), new: new.clone() }),
+    }
 }
 
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {

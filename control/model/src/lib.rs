@@ -11,7 +11,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `network`, `endpoint`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
-//! | `address_index`, `service_index` | lookups between services and their backends |
+//! | `address_index`, `selector_index`, `service_index` | lookups between services and their backends |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
 //! | `desired` | the file's objects merged with those created at run time |
@@ -35,6 +35,7 @@ pub mod ipam;
 mod network;
 mod overlay;
 mod plan;
+mod selector_index;
 mod service;
 mod service_index;
 pub mod store;
@@ -91,6 +92,7 @@ pub struct Model {
     pub listening: Map<(SegmentId, String), Arc<Service>>,
     /// Finds local and remote endpoints by IP address, name or alias.
     pub whereabouts: AddressIndex,
+    selector_index: selector_index::SelectorIndex,
     /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,
     /// The set of (segment, backend without its port, service name) triples, for finding the services that use a backend.

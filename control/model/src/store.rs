@@ -7,17 +7,21 @@
 
 mod reserve;
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::collections::HashMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use config::Selectors;
 use config::service::BackendTarget;
 use dataplane::ids::Vni;
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
     TableDefinition, TableError, WriteTransaction,
 };
+use serde_json::Value;
 use thiserror::Error;
 
 use crate::device_location::DeviceLocation;
@@ -28,6 +32,8 @@ use reserve::ReservedSpace;
 /// The version of the state file's format. A file with a higher version was written by a newer heddle.
 const FORMAT_VERSION: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
+/// The file holds the labels of containers, which other users must not read.
+const FILE_MODE: u32 = 0o600;
 const RESERVE_FILE_NAME: &str = "reserve";
 
 // Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
@@ -42,6 +48,8 @@ const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoin
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
+/// Maps an endpoint's name to the JSON value of its `selectors`. Versions before 0.4.0 would reject an endpoint with that key in its body.
+const SELECTORS: TableDefinition<'_, &str, &str> = TableDefinition::new("selectors");
 /// Maps the namespace and name of each device that heddle has created, or is about to create, to its interface alias.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
@@ -154,6 +162,7 @@ impl Store {
         let io_error = |source| Error::Directory { path: directory.to_owned(), source };
         fs::create_dir_all(directory).map_err(io_error)?;
         let path = directory.join(FILE_NAME);
+        make_private(&path).map_err(|source| Error::Directory { path: path.clone(), source })?;
         let database = Some(open_database(&path)?);
         // Syncing the directory makes the file's name durable.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
@@ -364,7 +373,26 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
             serde_json::from_str(body).map(variant).map_err(bad_object)
         })?);
     }
+    load_selectors(read, &mut objects)?;
     Ok(State { leases, objects, sites: devices, vnis, drains, published })
+}
+
+/// Puts the stored selectors back into the bodies of their endpoints.
+fn load_selectors(read: &ReadTransaction, objects: &mut [Stored]) -> Result<(), redb::Error> {
+    let rows = read_rows(read, SELECTORS, |name, list| {
+        let bad_list = |error| format!("the selectors of {name:?}: {error}");
+        Ok((name.to_owned(), serde_json::from_str(list).map_err(bad_list)?))
+    })?;
+    let mut lists: HashMap<String, Value> = rows.into_iter().collect();
+    for object in objects {
+        if let Stored::Endpoint(Value::Object(body)) = object
+            && let Some(name) = body.get("name").and_then(Value::as_str)
+            && let Some(list) = lists.remove(name)
+        {
+            body.insert(Selectors::KEY.to_owned(), list);
+        }
+    }
+    Ok(())
 }
 
 /// Reads a table and converts each row. A missing table counts as empty, because tables are created by their first write. An error from
@@ -390,7 +418,7 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
         Edit::Put(stored) => {
             let table = match stored {
                 Stored::Network(_) => NETWORKS,
-                Stored::Endpoint(_) => ENDPOINTS,
+                Stored::Endpoint(body) => return put_endpoint(write, stored.name(), body.clone()),
                 Stored::Peer(_) => PEERS,
                 Stored::Remote(_) => REMOTES,
                 Stored::Service(_) => SERVICES,
@@ -398,7 +426,10 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
             put_or_remove(write, table, stored.name(), Some(&*stored.body().to_string()))
         }
         Edit::RemoveNetwork(name) => put_or_remove(write, NETWORKS, name.as_str(), None),
-        Edit::RemoveEndpoint(name) => put_or_remove(write, ENDPOINTS, name.as_str(), None),
+        Edit::RemoveEndpoint(name) => {
+            put_or_remove(write, SELECTORS, name.as_str(), None)?;
+            put_or_remove(write, ENDPOINTS, name.as_str(), None)
+        }
         Edit::RemovePeer(name) => put_or_remove(write, PEERS, name.as_str(), None),
         Edit::RemoveRemote(name) => put_or_remove(write, REMOTES, name.as_str(), None),
         Edit::RemoveService(name) => put_or_remove(write, SERVICES, name.as_str(), None),
@@ -420,6 +451,12 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
             put_or_remove(write, DATA, (&*id.network, &*id.table, &*id.key), value.as_deref())
         }
     }
+}
+
+fn put_endpoint(write: &WriteTransaction, name: &str, mut body: Value) -> Result<(), redb::Error> {
+    let selectors = body.as_object_mut().and_then(|keys| keys.remove(Selectors::KEY));
+    put_or_remove(write, SELECTORS, name, selectors.map(|list| list.to_string()).as_deref())?;
+    put_or_remove(write, ENDPOINTS, name, Some(&*body.to_string()))
 }
 
 /// Inserts a row, or removes it if `value` is `None`.
@@ -451,6 +488,12 @@ fn remove_device(write: &WriteTransaction, device: &DeviceLocation) -> Result<()
 /// Converts a time to nanoseconds, saturating in the year 2554.
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Creates the file with `FILE_MODE`, or sets that mode on the file of an earlier version.
+fn make_private(path: &Path) -> io::Result<()> {
+    let file = File::options().append(true).create(true).mode(FILE_MODE).open(path)?;
+    file.set_permissions(Permissions::from_mode(FILE_MODE))
 }
 
 fn open_database(path: &Path) -> Result<Database, Error> {

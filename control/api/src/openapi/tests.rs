@@ -24,7 +24,7 @@ const SETUP_CALLS: &[&str] = &[
     "delete networks/{n}/records/{table}/{key}",
     r#"post endpoints {"name": "e", "network": "n", "kind": "memory"}"#,
     "get endpoints/{e}",
-    r#"patch endpoints/{e} {"aliases": ["db"]}"#,
+    r#"patch endpoints/{e} {"aliases": ["db"], "selectors": ["web.app._label"]}"#,
     r#"post peers {"name": "p", "address": "127.0.0.68"}"#,
     "get peers/{p}",
     r#"patch peers/{p} {"address": "127.0.0.69"}"#,

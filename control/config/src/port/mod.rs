@@ -6,6 +6,7 @@ pub(crate) mod keys;
 pub(crate) mod limits;
 pub(crate) mod mirror;
 pub(crate) mod remote;
+pub(crate) mod selectors;
 
 use std::fmt;
 use std::net::IpAddr;

@@ -9,9 +9,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::records::{
     self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords, Records,
 };
-use config::Fingerprint;
 use config::container::is_label;
 use config::service::BackendTarget;
+use config::{Fingerprint, Selectors};
 use dataplane::ids::MacAddr;
 use model::store::DataKey;
 use model::{Endpoint, Model, Network, Origin, Service};
@@ -53,6 +53,7 @@ pub(super) struct PublishedRecords {
     pub(super) snapshot: LocalRecords,
     networks: Map<String, Arc<Network>>,
     endpoints: Map<String, Arc<Endpoint>>,
+    selectors: Map<String, Selectors>,
     services: Map<String, Arc<Service>>,
     plugin_data: Map<DataKey, String>,
     host_items: Vec<Item>,
@@ -94,6 +95,11 @@ impl PublishedRecords {
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backend_services.map(|service| &service.spec.name));
         }
+        for (name, ..) in model.selectors().changes(&self.selectors) {
+            let endpoint = model.endpoints.get(name);
+            replace_items(records, None, endpoint.and_then(|local| endpoint_item(model, local)));
+        }
+        self.selectors = model.selectors().clone();
         let is_cluster_service =
             |name: &String| model.services.get(name).is_some_and(|new| is_cluster_owned(&new.spec));
         self.moved_services.retain(|name, (record, since)| {
@@ -145,9 +151,10 @@ fn replace_items(
     new.into_iter().for_each(|item| records.put(item));
 }
 
+/// An endpoint's record. Its aliases are followed by those of its selectors that a service lists, which is the form that every version reads.
 fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
-    let mut aliases = endpoint.spec.aliases.clone();
+    let mut aliases = [&endpoint.spec.aliases, model.selectors_of(&endpoint.spec.name)].concat();
     if aliases.iter().any(|alias| is_label(alias)) {
         let selectors = model.backed_here(endpoint).flat_map(|service| label_selectors(service));
         let label_aliases: BTreeSet<_> = selectors.map(|(_, alias)| alias).collect();
@@ -162,7 +169,7 @@ fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     }))
 }
 
-/// The service's backends that select endpoints by container label, each with the endpoint alias that encodes the label.
+/// The service's backends that select endpoints by container label, each with the selector that encodes the label.
 fn label_selectors(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
     service.spec.backends.iter().filter_map(|backend| match &backend.place {
         target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use config::{Problem, Step};
+use config::{Problem, Selectors, Step};
 use model::store::Edit;
 use model::{Plan, Skipped, Stored};
 
@@ -28,6 +28,12 @@ impl LocalState {
             let edits = store_edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
             let plan = plan.map(|plan| plan.filter(|plan| !allocates_used_port(plan)));
+            let plan = plan.map(|plan| match &new {
+                Some(Stored::Endpoint(body)) => {
+                    plan?.with_selectors(key, Selectors::from_json(body))
+                }
+                _ => plan,
+            });
             let result = plan
                 .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
             if let Ok(Some(())) = result {

@@ -144,6 +144,9 @@ impl<'a> Planner<'a> {
         for (origin, port) in with_mac.into_iter().chain(without_mac) {
             self.plan_endpoint(*origin, port, &mut used_macs);
         }
+        for (endpoint, selectors) in &desired.selectors {
+            self.next.model.selector_index.set(endpoint, selectors.clone());
+        }
     }
 
     /// Rejects a new explicit MAC address if an existing endpoint already uses it as its default, because neighbours have cached that

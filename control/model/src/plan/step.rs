@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::Step;
+use config::{Selectors, Step};
 use dataplane::ids::{PortId, SegmentId};
 
 use super::planner::Planner;
@@ -38,13 +38,16 @@ impl Inventory {
         planner.finish().map(|plan| result.map(|()| plan))
     }
 
-    /// Whether the changed endpoint has an alias that a service lists as a backend.
+    /// Whether the changed endpoint has an alias or a selector that a service lists as a backend.
     fn affects_selected_backends(&self, step: &Step) -> bool {
         let is_alias_backend = |network, aliases| self.model.has_alias_backend(network, aliases);
         match step {
-            Step::Endpoint { old, new } => {
-                old.iter().chain(new).any(|spec| is_alias_backend(&spec.network, &spec.aliases))
-            }
+            Step::Endpoint { old, new } => old.iter().chain(new).any(|spec| {
+                is_alias_backend(&spec.network, &spec.aliases)
+                    || self
+                        .model
+                        .has_alias_backend(&spec.network, self.model.selectors_of(&spec.name))
+            }),
             Step::Remote { old, new } => {
                 old.iter().chain(new).any(|spec| is_alias_backend(&spec.network, &spec.aliases))
             }
@@ -54,6 +57,24 @@ impl Inventory {
 }
 
 impl Plan {
+    /// Completes the incremental plan that adds or changes `endpoint` with its selectors. Returns `None` if a full plan is needed,
+    /// because a service lists one of them.
+    pub fn with_selectors(mut self, endpoint: &str, selectors: Selectors) -> Option<Self> {
+        let model = &mut self.next.model;
+        if model.selectors_of(endpoint) == selectors.as_slice() {
+            return Some(self);
+        }
+        let new = Arc::clone(model.endpoints.get(endpoint)?);
+        if model.has_alias_backend(&new.spec.network, selectors.as_slice()) {
+            return None;
+        }
+        model.selector_index.set(endpoint, selectors);
+        if self.changes.is_empty() {
+            self.changes.push(Change::EndpointChanged { old: Arc::clone(&new), new });
+        }
+        Some(self)
+    }
+
     /// Merges `later`, a plan computed from this plan's result, into this one. Both must change only remote endpoints, so that there is
     /// nothing to store. Several changes of one peer are merged into at most one.
     pub fn join(&mut self, later: Self) {
@@ -240,6 +261,7 @@ impl Planner<'_> {
 
     fn remove_endpoint(&mut self, spec: &config::Port) -> Option<()> {
         let endpoint = self.next.model.remove_endpoint(&spec.name)?;
+        self.next.model.selector_index.set(&spec.name, Selectors::default());
         for address in &endpoint.addresses {
             self.release_lease(&spec.network, address.addr(), &spec.name);
         }

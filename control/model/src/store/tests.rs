@@ -50,6 +50,26 @@ fn leases_and_objects_survive_reopening() {
 }
 
 #[test]
+fn selectors_are_stored_outside_the_endpoint_body_in_a_private_file() {
+    let (directory, mut store) = new_store();
+    let endpoint = Stored::Endpoint(json!({ "name": "a", "selectors": ["web.app._label"] }));
+    store.write(&[], &[Edit::Put(endpoint.clone())]).unwrap();
+    let values = |store: &Store, table: TableDefinition<'_, &str, &str>| {
+        store.read(|read| read_rows(read, table, |_, value| Ok(value.to_owned()))).unwrap()
+    };
+    assert_eq!(values(&store, ENDPOINTS), [r#"{"name":"a"}"#]);
+    drop(store);
+
+    let path = directory.path().join(FILE_NAME);
+    fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+    let mut store = Store::open(directory.path()).unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(store.load().unwrap().objects, [endpoint]);
+    store.write(&[], &[Edit::RemoveEndpoint("a".into())]).unwrap();
+    assert!(values(&store, SELECTORS).is_empty());
+}
+
+#[test]
 fn removing_an_old_device_record_keeps_a_newer_one_of_the_same_name() {
     let (_directory, mut store) = new_store();
     let location = |name: &str, alias: &str| {

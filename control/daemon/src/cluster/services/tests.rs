@@ -185,6 +185,42 @@ fn container_label_is_replicated_only_while_a_service_selects_it() {
 }
 
 #[test]
+fn services_and_records_follow_the_selectors_of_an_endpoint() {
+    let mut node = start_host(1);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
+        "backends": [{ "endpoint": "web.app._label" }, { "endpoint": "blue" }],
+    });
+    let endpoint =
+        json!({ "name": "x", "network": "far", "kind": "memory", "selectors": "x.secret._label" });
+    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Service, service);
+    let mut published = PublishedRecords::default();
+    let selected = json!(["x.secret._label", "web.app._label"]);
+    for (patch, backend_count, aliases) in [
+        (json!({ "selectors": ["y.secret._label"] }), 0, &[][..]),
+        (json!({ "selectors": selected }), 1, &["web.app._label"]),
+        (json!({ "selectors": null }), 0, &[]),
+        (json!({ "aliases": "blue" }), 1, &["blue"]),
+        (json!({ "selectors": selected }), 1, &["blue", "web.app._label"]),
+        (json!({ "selectors": ["z.secret._label"] }), 1, &["blue"]),
+    ] {
+        node.daemon.update(Kind::Endpoint, "x", patch.clone()).unwrap();
+        let model = node.daemon.local.model();
+        assert_eq!(model.selectors_of("x"), config::Selectors::from_json(&patch).as_slice());
+        assert_eq!(model.services["frontend"].spec.backends.len(), 2 + backend_count, "{patch}");
+        published.update(model, &Default::default(), Default::default());
+        let record = published.snapshot.records.endpoints_called("x").next().unwrap();
+        assert_eq!(record.aliases, aliases, "{patch}");
+    }
+    let restarted = node.after_crash(&host_config(1)).unwrap();
+    assert_eq!(restarted.daemon.local.model().selectors_of("x"), ["z.secret._label"]);
+    assert!(node.daemon.update(Kind::Endpoint, "x", json!({ "selectors": "db" })).is_err());
+    node.daemon.remove(Kind::Endpoint, "x").unwrap();
+    assert!(node.daemon.local.model().selectors().is_empty());
+}
+
+#[test]
 fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     let [mut first, mut second] = [1, 2].map(start_host);
     let service = json!({
