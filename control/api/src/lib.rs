@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `route` | the list of routes, their handlers and the roles that they require |
 //! | `body`, [`query`], `response` | request parsing; responses and error statuses |
+//! | `redact` | hides container labels from read-only clients and from the metrics |
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
 //! | `objects`, `swarm` | changes of objects, through the managers if they belong to the cluster; what the swarm watcher reports |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
@@ -34,6 +35,7 @@ mod objects;
 mod openapi;
 pub mod query;
 mod records;
+mod redact;
 mod response;
 mod route;
 pub mod secrets;

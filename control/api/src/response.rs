@@ -96,9 +96,16 @@ impl ApiResponse {
         Self::with_json(status, json!({ "error": error, "problems": problems }))
     }
 
+    pub(crate) fn json_mut(&mut self) -> Option<&mut Value> {
+        match &mut self.contents {
+            Contents::Json(body) => Some(body),
+            Contents::Stream(..) => None,
+        }
+    }
+
     /// Applies `change` to every string in a JSON body, including object keys.
     pub(crate) fn map_strings(mut self, change: impl Fn(&str) -> String) -> Self {
-        let Contents::Json(body) = &mut self.contents else { return self };
+        let Some(body) = self.json_mut() else { return self };
         let mut to_visit = vec![body];
         while let Some(value) = to_visit.pop() {
             match value {

@@ -14,7 +14,7 @@ use super::cluster::MAX_RECOVER_BYTES;
 use super::records::RecordPath;
 use super::response::{ApiResponse, Reply};
 use super::secrets::Secrets;
-use super::{Api, body, query};
+use super::{Api, body, query, redact};
 use crate::show::{self, Topic};
 
 pub(crate) const KINDS: [Kind; 5] =
@@ -87,7 +87,8 @@ impl Api {
             let body = body::read_json(body, target.max_body_bytes()).await?;
             self.dispatch(&head.method, target, head.uri.query(), body, role).await
         };
-        reply.await.unwrap_or_else(|error| error)
+        let response = reply.await.unwrap_or_else(|error| error);
+        if role < Role::Admin { redact::response(response) } else { response }
     }
 
     async fn dispatch(

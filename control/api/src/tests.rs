@@ -312,3 +312,47 @@ fn each_route_requires_its_minimum_role() {
         }
     }
 }
+
+#[test]
+fn no_route_shows_a_selector_to_a_viewer() {
+    let overlay = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
+        [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n\
+        [[peer]]\nname = \"p\"\naddress = \"192.0.2.12\"\n";
+    let TestDaemon { mut daemon, directory: _state } = TestDaemon::new(overlay);
+    let aliases = ["db", "secret-1.key._label"];
+    let endpoint = json!({
+        "name": "x", "network": "far", "kind": "memory", "aliases": aliases,
+        "selectors": ["secret-2.key._label"],
+    });
+    let remote = json!({
+        "name": "x", "network": "far", "peer": "p", "address": "10.9.0.67", "aliases": aliases,
+    });
+    let service = json!({
+        "name": "x", "network": "far", "vip": "10.9.0.200", "ports": [{ "target": 80 }],
+        "backends": [{ "endpoint": "secret-2.key._label" }, { "endpoint": "secret-3.key._label" }],
+    });
+    daemon.create(daemon::Kind::Endpoint, endpoint).unwrap();
+    daemon.create(daemon::Kind::Remote, remote).unwrap();
+    daemon.create(daemon::Kind::Service, service).unwrap();
+    let api = Api::new(Rc::new(RefCell::new(daemon)));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let get = |path: &str, role| {
+        let request = Request::get(format!("/v1/{path}")).body(Full::new(Bytes::new())).unwrap();
+        let mut response = LocalSet::new().block_on(&runtime, api.handle(request, role));
+        let body = response.json_mut().unwrap().clone();
+        assert_eq!(response.into_response().status(), StatusCode::OK, "{path}: {body}");
+        body
+    };
+    let paths_with_selectors = ["endpoints/x", "remotes/x", "services/x", "services"];
+    for path in paths_with_selectors {
+        assert!(get(path, Role::Admin).to_string().contains("secret-"), "{path}");
+    }
+    let other_paths = Topic::ALL.map(Topic::name).into_iter().chain(["networks/far", "doctor"]);
+    for path in other_paths.chain(paths_with_selectors) {
+        let body = get(path, Role::Viewer).to_string();
+        assert!(!body.contains("secret-"), "{path}: {body}");
+    }
+    let endpoint = get("endpoints/x", Role::Viewer);
+    assert_eq!(endpoint["aliases"], json!(["db"]));
+    assert_eq!(endpoint.get("selectors"), None);
+}

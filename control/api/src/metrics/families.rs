@@ -167,8 +167,8 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     for listener in &snapshot.services.services {
         for backend in &listener.backends {
             let (network, service) = (&*listener.network, &*listener.service);
-            let labels =
-                [("network", network), ("service", service), ("backend", &*backend.backend)];
+            let name = crate::redact::name(&backend.backend);
+            let labels = [("network", network), ("service", service), ("backend", name)];
             let (is_serving, connections) = backend_stats.entry(labels).or_default();
             *is_serving |= u8::from(backend.is_serving());
             *connections += backend.connections;

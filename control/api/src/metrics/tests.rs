@@ -98,6 +98,14 @@ fn checked_family_names(page: &str) -> BTreeSet<&str> {
 }
 
 #[test]
+fn selector_of_a_service_is_hidden() {
+    let mut snapshot = full_snapshot();
+    snapshot.services.services[0].backends[0].backend = "hunter2.password._label".to_owned();
+    let page = families::render_page(&snapshot);
+    assert!(page.contains("backend=\"hidden._label\"") && !page.contains("hunter2"), "{page}");
+}
+
+#[test]
 fn prometheus_output_is_well_formed_and_has_the_expected_samples() {
     let page = families::render_page(&full_snapshot());
     let families = checked_family_names(&page);
