@@ -29,6 +29,7 @@ mod docker;
 mod docker_bridge;
 mod docker_commands;
 mod docker_hosts;
+mod docker_identity;
 mod docker_killed;
 mod docker_options;
 mod docker_restarts;

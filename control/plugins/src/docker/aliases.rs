@@ -1,24 +1,20 @@
-//! Gives each endpoint the names and labels of its container as aliases, which the cluster replicates.
+//! Gives each endpoint the names of its container as aliases, and its labels as selectors.
 //! Docker does not pass them to a driver, so they come from the engine's events.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::time::Duration;
 
-use config::container::label_alias;
+use config::Selectors;
 use hyper::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use super::driver::{Driver, object_name};
 use super::engine::{Engine, EngineError, with_timeout};
-use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event};
-use super::options::ALIASES_OPTION;
+use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Image};
+use super::identity::{Evidence, Identity, Labels};
 use super::services::SyncError;
-
-/// The container label that lists additional DNS aliases, separated by commas.
-const ALIASES_LABEL: &str = "heddle.aliases";
-/// The maximum number of container labels that become aliases, by which services select backends. The first in key order are used.
-const MAX_LABELS: usize = 256;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
@@ -56,17 +52,7 @@ impl Driver {
                         Err(EngineError::Rejected(_)) => continue,
                         container => container?,
                     };
-                let endpoints = container.network_settings.networks.values();
-                for endpoint in endpoints.filter(|endpoint| is_known(&endpoint.network)) {
-                    let name = object_name(&endpoint.id);
-                    match self.set_aliases(&name, &aliases(&container, endpoint)).await {
-                        Err(error) if error.is_not_found() => {}
-                        Err(client::Error::Rejected { message, .. }) => {
-                            tracing::warn!(name, "cannot set a container's aliases: {message}");
-                        }
-                        result => result?,
-                    }
-                }
+                self.update_container(engine, &container).await?;
             }
             let container_of = |Event { action, mut actor }| match &*action {
                 "connect" => actor.attributes.remove("container").filter(|_| is_known(&actor.id)),
@@ -77,30 +63,83 @@ impl Driver {
         }
     }
 
-    async fn set_aliases(&self, endpoint: &str, aliases: &[String]) -> Result<(), client::Error> {
-        let (api, path) = (self.api().await, format!("/v1/endpoints/{endpoint}"));
-        if api.call(Method::GET, &path, None).await?["aliases"] != json!(aliases) {
-            api.call(Method::PATCH, &path, Some(&json!({ "aliases": aliases }))).await?;
+    async fn update_container(
+        &self,
+        engine: &Engine,
+        container: &ContainerDetails,
+    ) -> Result<(), SyncError> {
+        let mut endpoints = Vec::from_iter(container.network_settings.networks.values());
+        endpoints.retain(|endpoint| self.state.find(&endpoint.network).is_some());
+        if endpoints.is_empty() {
+            return Ok(());
+        }
+        let image_labels = image_labels(engine, container).await?;
+        for endpoint in endpoints {
+            match self.update_endpoint(container, endpoint, image_labels.as_ref()).await {
+                Err(error) if error.is_not_found() => {}
+                Err(client::Error::Rejected { message, .. }) => {
+                    let name = object_name(&endpoint.id);
+                    tracing::warn!(name, "cannot set a container's aliases: {message}");
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_endpoint(
+        &self,
+        container: &ContainerDetails,
+        endpoint: &ContainerEndpoint,
+        image_labels: Option<&Labels>,
+    ) -> Result<(), client::Error> {
+        let api = self.api().await;
+        let path = format!("/v1/endpoints/{}", object_name(&endpoint.id));
+        let current = api.call(Method::GET, &path, None).await?;
+        let earlier = Selectors::from_json(&current);
+        let evidence = match image_labels {
+            Some(labels) => Evidence::ImageLabels(labels),
+            None => Evidence::EarlierSelectors(earlier.as_slice()),
+        };
+        let Identity { aliases, selectors } = Identity::new(container, endpoint, evidence);
+        let patch = match current.get(Selectors::KEY) {
+            Some(_) => json!({ "aliases": aliases, Selectors::KEY: selectors }),
+            // A daemon before version 0.4.0 takes selectors among the aliases.
+            None => json!({ "aliases": ([aliases, selectors].concat()) }),
+        };
+        if ["aliases", Selectors::KEY].iter().any(|key| current[key] != patch[key]) {
+            api.call(Method::PATCH, &path, Some(&patch)).await?;
         }
         Ok(())
     }
 }
 
-/// The DNS aliases of a container's endpoint, starting with the container's name. Names that heddle does not allow are left out.
-fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<String> {
-    let alias_option =
-        endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
-    let alias_label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
-    let extra_aliases =
-        alias_option.into_iter().chain(alias_label).flat_map(|list| list.split(',')).map(str::trim);
-    let network_aliases = endpoint.aliases.iter().flatten().map(String::as_str);
-    let names = [container.name.trim_start_matches('/')]
-        .into_iter()
-        .chain(network_aliases)
-        .chain(extra_aliases);
-    let labels = container.config.labels.iter().flatten().take(MAX_LABELS);
-    let aliases =
-        names.map(str::to_owned).chain(labels.map(|(key, value)| label_alias(key, value)));
-    let mut seen_aliases = BTreeSet::new();
-    aliases.filter(|alias| config::is_name(alias) && seen_aliases.insert(alias.clone())).collect()
+/// The labels of a container's image; `None` if the engine no longer has the image.
+async fn image_labels(
+    engine: &Engine,
+    container: &ContainerDetails,
+) -> Result<Option<Labels>, EngineError> {
+    // A container has every label of its image.
+    if container.config.labels().is_empty() {
+        return Ok(Some(Labels::new()));
+    }
+    let mut path = format!("/images/{}/json", container.image);
+    let manifest = container.image_manifest_descriptor.as_ref();
+    if let Some(platform) = manifest.and_then(|manifest| manifest.platform.as_ref()) {
+        let platform = platform.to_string();
+        path = format!("{path}?platform={}", utf8_percent_encode(&platform, NON_ALPHANUMERIC));
+    }
+    match engine.get_json::<Image>(&path).await {
+        Ok(image) => Ok(Some(image.config.unwrap_or_default().labels().clone())),
+        Err(EngineError::Rejected(error)) => {
+            tracing::warn!(
+                container = container.name.trim_start_matches('/'),
+                error,
+                "cannot read a container's image, so only labels that are already confirmed count; \
+                 recreate the container"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }

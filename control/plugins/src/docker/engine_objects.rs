@@ -217,8 +217,38 @@ pub(super) struct ContainerEndpoint {
 pub(super) struct ContainerDetails {
     /// The container's name, with a leading slash.
     pub(super) name: String,
-    pub(super) config: Spec,
+    /// The image's ID.
+    pub(super) image: String,
+    /// Present if the engine's image store holds several platforms under one ID.
+    pub(super) image_manifest_descriptor: Option<ManifestDescriptor>,
+    pub(super) config: ContainerConfig,
     pub(super) network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ManifestDescriptor {
+    /// An OCI platform, which is only passed back to the engine.
+    pub(super) platform: Option<serde_json::Value>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Image {
+    pub(super) config: Option<ContainerConfig>,
+}
+
+/// The configuration of a container, or the defaults for it in an image.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerConfig {
+    labels: Option<BTreeMap<String, String>>,
+}
+
+impl ContainerConfig {
+    pub(super) fn labels(&self) -> &BTreeMap<String, String> {
+        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+        self.labels.as_ref().unwrap_or(&NO_LABELS)
+    }
 }
 
 #[derive(Debug, Deserialize)]

@@ -15,6 +15,7 @@ mod engine_objects;
 mod enrolment;
 mod error;
 mod host_services;
+mod identity;
 mod ifname;
 mod ipam;
 pub mod managed;
