@@ -50,7 +50,7 @@ use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::{ALPN_PROTOCOL, FAILOVER_DELAY, ManagerClient, RpcClient};
 use crate::state::members::{Change, Member, addresses};
 use crate::state::network_members::NetworkPeers;
-use crate::state::version::VERSION;
+use crate::state::version::{LEGACY_JOIN_VERSION, VERSION, version_to_report};
 use crate::{HostId, Role};
 
 pub(crate) use renewal::{certified_key, self_signed_certificate};
@@ -197,8 +197,14 @@ impl LocalNode {
         let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the cluster port can be bound before the managers add this host as a member.
         drop(bind_port(listen).await?);
-        let request =
-            JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
+        let request = JoinRequest {
+            secret: token.secret,
+            name,
+            address,
+            underlay,
+            version: LEGACY_JOIN_VERSION,
+            max_version: Some(VERSION),
+        };
         let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
         let (admission, manager) = managers.call_mutating(JOIN_PATH, &request).await?;
         // Deletes any Raft log left over from a failed `init`.
@@ -320,7 +326,8 @@ impl LocalNode {
         let entry = self.credentials.view.members.get(&self.host_id());
         let update = self.node_info.as_ref().zip(entry).map(|(info, entry)| {
             let (address, underlay) = (info.address, info.underlay.clone());
-            Member { address, underlay, version: VERSION, ..entry.clone() }
+            let version = version_to_report(entry, &self.credentials.view.members);
+            Member { address, underlay, version, ..entry.clone() }
         });
         let update = update.filter(|update| Some(update) != entry);
         if update.as_ref() != self.tasks.report_task.as_ref().map(|(reported, _)| reported) {

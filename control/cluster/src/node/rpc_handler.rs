@@ -53,8 +53,12 @@ pub(crate) struct JoinRequest {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) underlay: Vec<IpAddr>,
+    /// The protocol version for managers that do not know `max_version`.
     #[serde(default = "default_version")]
     pub(crate) version: u32,
+    /// The highest protocol version that the host supports. Hosts of versions 1 and 2 omit it.
+    #[serde(default)]
+    pub(crate) max_version: Option<u32>,
 }
 
 /// A host's ID, role and certificates, as the managers issue them.
@@ -226,7 +230,9 @@ impl Manager {
     ) -> Result<Admission, RpcError> {
         let role = self.machine.state().roster.role_for(&request.secret);
         let role = role.ok_or_else(|| RpcError::refused(BAD_TOKEN_MESSAGE))?;
-        let JoinRequest { secret, name, address, underlay, version } = request;
+        let JoinRequest { secret, name, address, underlay, version, max_version } = request;
+        let accepted_version = self.machine.state().roster.max_member_version();
+        let version = max_version.map_or(version, |max| max.min(accepted_version));
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;

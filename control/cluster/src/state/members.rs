@@ -67,10 +67,13 @@ pub struct MemberTable {
     /// The epoch that began with the last recovery from a lost quorum.
     #[serde(default)]
     pub(crate) epoch: Epoch,
-    /// Whether workers of the previous protocol version may join. That holds if the cluster was created at `version` and
+    /// Whether workers of earlier protocol versions may join. That holds if the cluster was created at `version` and
     /// has logged no command that needs it. Older managers never may, because they would compute a different state.
     #[serde(default)]
     admits_older_workers: bool,
+    /// The highest protocol version that a logged command needed, and so the lowest that an older worker may have.
+    #[serde(default = "default_version")]
+    used_version: u32,
 }
 
 /// A change of the membership or of the cluster's settings.
@@ -209,6 +212,7 @@ impl MemberTable {
             Change::Found { authority, member, secrets } => {
                 (self.authority, self.secrets) = (Some(authority), secrets);
                 (self.version, self.admits_older_workers) = (member.version, member.version > 1);
+                self.used_version = default_version();
                 self.admit(member)
             }
             Change::Admit(member) => self.admit(member),
@@ -280,14 +284,21 @@ impl MemberTable {
         Ok(id)
     }
 
-    /// Records that a command of protocol `version` was logged. If that is the cluster's version, older workers may no longer join.
+    /// The highest protocol version that a member may state.
+    pub(crate) fn max_member_version(&self) -> u32 {
+        self.version.saturating_add(1)
+    }
+
+    /// Records that a command of protocol `version` was logged. Workers of earlier versions may no longer join.
     pub(super) fn record_version(&mut self, version: u32) {
+        self.used_version = self.used_version.max(version);
         self.admits_older_workers &= version < self.version;
     }
 
     fn check_version(&self, member: &Member) -> Result<(), MembershipError> {
         let may_be_older = self.admits_older_workers && member.role == Role::Worker;
-        let version_range = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
+        let min_version = if may_be_older { self.used_version } else { self.version };
+        let version_range = min_version..=self.max_member_version();
         if self.members.is_empty() || version_range.contains(&member.version) {
             return Ok(());
         }
@@ -417,6 +428,25 @@ mod tests {
         table.apply(Change::Dismiss(host)).unwrap();
         table.record_version(2);
         assert_eq!(table.apply(Change::Admit(with_version(3, Role::Worker, 1))), too_old);
+    }
+
+    #[test]
+    fn new_cluster_admits_workers_of_every_version_that_has_the_features_in_use() {
+        let with_version = |number, role, version| Member { version, ..member(number, role) };
+        let mut table = MemberTable::default();
+        let authority = Authority::new().unwrap();
+        let member = with_version(1, Role::Manager, 3);
+        table.record_version(CA_ROTATION_VERSION);
+        table.apply(Change::Found { authority, member, secrets: BTreeMap::new() }).unwrap();
+        for used_version in 1..=3 {
+            table.record_version(used_version);
+            for version in 1..=3 {
+                let admit =
+                    |role| table.clone().apply(Change::Admit(with_version(2, role, version)));
+                assert_eq!(admit(Role::Worker).is_ok(), version >= used_version);
+                assert_eq!(admit(Role::Manager).is_ok(), version == 3);
+            }
+        }
     }
 
     #[test]

@@ -68,7 +68,8 @@ impl State {
         }
         members.values_mut().for_each(|member| member.role = Role::Worker);
         self.roster.restore(members);
-        let host = self.roster.apply(Change::Admit(manager))?;
+        let version = manager.version.min(self.roster.max_member_version());
+        let host = self.roster.apply(Change::Admit(Member { version, ..manager }))?;
         self.roster.epoch = epoch;
         for (&host, MemberAllocations { networks, grants }) in reported {
             if self.roster.members().contains_key(&host) {

@@ -1,8 +1,9 @@
 //! The cluster protocol version, which covers messages between hosts and the managers' log and
 //! state.
 //!
-//! Two consecutive versions coexist during a rolling upgrade. A new field in a message needs no new
-//! version: older hosts ignore it, and newer hosts have a default.
+//! Versions coexist during a rolling upgrade. A new field in a message needs no new version: older
+//! hosts ignore it, and newer hosts have a default. Managers refuse a member that is more than one
+//! version ahead of the cluster, so a host that skips a release raises its version step by step.
 //!
 //! Raft commands are stricter, because each manager computes the state itself and an older one
 //! would store it without the new part. A new command, or the use of a new field in an existing
@@ -12,17 +13,30 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
+//! | 3 | swarm services whose published ports are objects of their own |
+
+use std::collections::BTreeMap;
 
 use super::RaftOperation;
 use super::catalog::{CATALOG_VERSION, CatalogChange};
-use super::members::Change;
+use super::members::{Change, Member};
+use crate::HostId;
 use crate::ipam::allocator::AllocRequest;
 
-/// This build's protocol version. It interoperates with the previous one.
-pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
+/// This build's protocol version. It interoperates with all earlier ones.
+pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
+
+/// The version that a joining host states to managers of versions 1 and 2. Both accept it.
+pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
+
+/// The version that this host reports in place of that in its `entry`: the highest one that the managers accept.
+pub(crate) fn version_to_report(entry: &Member, members: &BTreeMap<HostId, Member>) -> u32 {
+    let oldest = members.values().map(|member| member.version).min().unwrap_or(entry.version);
+    oldest.saturating_add(1).max(entry.version).min(VERSION)
+}
 
 /// The protocol version that introduced a command. A new command gets a higher one than all before.
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
@@ -33,7 +47,7 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
         RaftOperation::Change(change) => min_version_for_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
-        RaftOperation::Renew(_) => 3,
+        RaftOperation::Renew(_) => 4,
     }
 }
 
@@ -74,6 +88,7 @@ mod tests {
     use serde::de::DeserializeOwned;
     use serde_json::Value;
 
+    use super::{VERSION, version_to_report};
     use crate::ipam::allocator::Usage;
     use crate::ipam::grants::HeldGrants;
     use crate::node::credentials::NodeCredentials;
@@ -84,6 +99,7 @@ mod tests {
     use crate::state::members::Member;
     use crate::state::view::{Revision, Update};
     use crate::state::{Reply, Request, State};
+    use crate::testing::member;
     use crate::{HostId, Role};
 
     type Examples = BTreeMap<String, Vec<Value>>;
@@ -109,6 +125,18 @@ mod tests {
             let reencoded = serde_json::to_value(parsed).unwrap();
             assert!(is_superset(&reencoded, &old), "{name}: {old} has become {reencoded}");
         }
+    }
+
+    #[test]
+    fn host_reports_at_most_one_version_more_than_the_oldest_member() {
+        let report = |own, other| {
+            let with_version = |version| Member { version, ..member(1, Role::Worker) };
+            let members = [(HostId(1), with_version(own)), (HostId(2), with_version(other))];
+            version_to_report(&with_version(own), &members.into())
+        };
+        assert_eq!([report(1, 1), report(2, 1), report(1, 2), report(2, 2)], [2, 2, 2, 3]);
+        assert_eq!(report(3, 1), 3, "an old worker does not lower the version of its manager");
+        assert_eq!(report(VERSION + 1, VERSION), VERSION, "a downgrade is reported");
     }
 
     #[test]

@@ -86,8 +86,14 @@ impl DefinedService {
 impl SharedState {
     /// Whether this host is in a cluster whose members all support the catalog.
     pub(crate) fn has_catalog(&self) -> bool {
+        self.has_protocol(CATALOG_VERSION)
+    }
+
+    /// Whether this host is in a cluster whose members all have at least this [protocol version](cluster::state::version). The result can
+    /// become false again: a new cluster admits older workers until it logs a command that they lack.
+    pub(crate) fn has_protocol(&self, version: u32) -> bool {
         let members = &self.view.members;
-        !members.is_empty() && members.values().all(|member| member.version >= CATALOG_VERSION)
+        !members.is_empty() && members.values().all(|member| member.version >= version)
     }
 
     pub(crate) fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
