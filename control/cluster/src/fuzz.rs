@@ -25,7 +25,7 @@ use crate::Role;
 use crate::ipam::allocator::{AllocRequest, Usage};
 use crate::node::rpc_handler::{Admission, JoinRequest, validate_member};
 use crate::pki::certificate::{Authority, HostClaims, der};
-use crate::raft::transport::SnapshotMessage;
+use crate::raft::snapshot_transfer::{Chunk, SnapshotMessage};
 use crate::raft::types::RaftTypes;
 use crate::raft::view::{Revision, View};
 use crate::records::replica::{ReplicaStore, SyncResponse};
@@ -124,6 +124,7 @@ pub fn serve(script: &str) {
         round_trip::<AppendEntriesRequest<RaftTypes>>(line);
         round_trip::<VoteRequest<HostId>>(line);
         round_trip::<SnapshotMessage>(line);
+        round_trip::<Chunk>(line);
     }
     let text = serde_json::to_string(&state).expect("it is written to the disk");
     let parsed: State = serde_json::from_str(&text).expect("it is read from there");

@@ -20,8 +20,8 @@ use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::pki::certificate::HostClaims;
 use crate::raft::log_store::LogStore;
-use crate::raft::manager::FILE_NAME;
 use crate::raft::restart;
+use crate::raft::set_aside::replace_log;
 use crate::rpc::paths::{KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH, STATUS_PATH};
 use crate::state::State;
 use crate::state::members::{Member, addresses};
@@ -71,10 +71,10 @@ impl StagedRecovery {
         Ok(Self { credentials, unreachable })
     }
 
-    /// Replaces the Raft log with the staged one, and stores the new credentials. Raft must not be running.
+    /// Replaces the Raft log with the staged one, sets the old one aside, and stores the new credentials. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
         let Self { credentials, unreachable } = self;
-        let rename_result = directory.rename(STAGED_FILE_NAME, FILE_NAME);
+        let rename_result = replace_log(directory, STAGED_FILE_NAME, credentials.epoch);
         let store_result = rename_result.and_then(|()| credentials.store(directory));
         store_result.map_err(|error| Error::System(directory.to_owned(), error))?;
         let unreachable = unreachable.into_values().collect();

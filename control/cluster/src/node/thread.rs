@@ -447,7 +447,8 @@ impl EventLoop {
         if let Err(error) = self.resources.grants.update(|held| *held = HeldGrants::default()) {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }
-        if let Some(member) = self.local_node.take() {
+        if let Some(mut member) = self.local_node.take() {
+            member.set_aside_superseded_log().await;
             member.stop().await;
             delete_state(&self.resources.directory);
         }

@@ -1,13 +1,13 @@
 //! The Raft log store of a manager: its vote, its log, the commit index and the latest Raft snapshot, in redb.
 //! Everything is on disk before it is acknowledged.
 //!
-//! Reads are served from a copy in memory: the log is never much longer than the snapshot interval.
+//! Reads are served from a copy in memory: snapshots keep the log short, in entries and in bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::OpenOptions;
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use redb::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::types::{Entry, LogId, RaftTypes, StorageError, Vote};
@@ -41,6 +41,9 @@ const SNAPSHOT_KEY: &str = "snapshot";
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of redb's page cache. It is small, because log reads are served from a copy in memory.
 const CACHE_BYTES: usize = 1 << 20;
+/// The size limit of the entries in one request to a follower, unless a single entry is larger. A link of 1 Mbit/s carries that within the
+/// request's timeout.
+const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Why the Raft log store cannot be read or written.
 #[derive(Debug, Error)]
@@ -61,13 +64,22 @@ pub struct LogStore(Rc<Storage>);
 struct Storage {
     database: Database,
     log: RefCell<Log>,
+    /// Notified when entries are appended.
+    appended: Notify,
     snapshot: watch::Sender<Option<Rc<Snapshot>>>,
 }
 
 #[derive(Debug, Default)]
 struct Log {
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<u64, CachedEntry>,
     last_purged: Option<LogId>,
+}
+
+#[derive(Debug)]
+struct CachedEntry {
+    entry: Entry,
+    /// The entry's byte range in the concatenated JSON of all entries since the store was opened.
+    span: Range<usize>,
 }
 
 /// A Raft snapshot: the replicated state as of one log entry.
@@ -93,13 +105,17 @@ impl LogStore {
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
         let database = database.map_err(redb::Error::from)?;
-        let storage =
-            Storage { database, log: RefCell::default(), snapshot: watch::Sender::default() };
+        let storage = Storage {
+            database,
+            log: RefCell::default(),
+            appended: Notify::new(),
+            snapshot: watch::Sender::default(),
+        };
         let mut log = Log { last_purged: storage.read(PURGED_KEY)?, ..Log::default() };
         if let Some(table) = storage.open_table(LOG_TABLE)? {
             for row in table.iter().map_err(redb::Error::from)? {
-                let (index, entry) = row.map_err(redb::Error::from)?;
-                log.entries.insert(index.value(), serde_json::from_slice(entry.value())?);
+                let (_, json) = row.map_err(redb::Error::from)?;
+                log.push(serde_json::from_slice(json.value())?, json.value().len());
             }
         }
         storage.log.replace(log);
@@ -126,12 +142,32 @@ impl LogStore {
         last_logged.max(snapshot_log_id.map(|last| last.index)).unwrap_or_default()
     }
 
+    /// The size of all entries as JSON.
+    pub(super) fn bytes(&self) -> usize {
+        let log = self.0.log.borrow();
+        log.entries.values().next().map_or(0, |first| log.end().saturating_sub(first.span.start))
+    }
+
+    pub(super) async fn wait_until_larger_than(&self, bytes: usize) {
+        while self.bytes() <= bytes {
+            self.0.appended.notified().await;
+        }
+    }
+
+    /// The index of the last entry that is not within the log's last `tail_bytes`.
+    pub(super) fn last_index_before_tail(&self, tail_bytes: usize) -> Option<u64> {
+        let log = self.0.log.borrow();
+        let tail_start = log.end().saturating_sub(tail_bytes);
+        let last = log.entries.iter().rfind(|(_, cached)| cached.span.start < tail_start);
+        last.map(|(index, _)| *index)
+    }
+
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
         // Skips entries with a lower log ID than the snapshot's: they are left over from a log that a snapshot from the leader replaced.
         let newer_entries =
-            entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
+            entries.map(|(_, cached)| &cached.entry).filter(|entry| Some(entry.log_id) > snapshot);
         newer_entries.cloned().collect()
     }
 
@@ -139,8 +175,8 @@ impl LogStore {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
         let snapshot_members = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
         let snapshot_id = snapshot_members.and_then(|stored| *stored.log_id());
-        let mut newer_entries =
-            log.entries.values().rev().take_while(|entry| Some(entry.log_id) > snapshot_id);
+        let entries = log.entries.values().map(|cached| &cached.entry);
+        let mut newer_entries = entries.rev().take_while(|entry| Some(entry.log_id) > snapshot_id);
         let log_members = newer_entries.find_map(RaftPayload::get_membership);
         log_members
             .or(snapshot_members.map(|set| set.membership()))
@@ -164,6 +200,19 @@ impl LogStore {
         self.0.put(PURGED_KEY, &last)?;
         self.0.log.borrow_mut().last_purged = Some(last);
         Ok(())
+    }
+}
+
+impl Log {
+    /// Appends an entry whose JSON has `bytes`.
+    fn push(&mut self, entry: Entry, bytes: usize) {
+        let span = self.end()..self.end() + bytes;
+        self.entries.insert(entry.log_id.index, CachedEntry { entry, span });
+    }
+
+    /// The end of the last entry's span.
+    fn end(&self) -> usize {
+        self.entries.values().next_back().map_or(0, |last| last.span.end)
     }
 }
 
@@ -206,7 +255,26 @@ impl RaftLogReader<RaftTypes> for LogStore {
         &mut self,
         range: R,
     ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.0.log.borrow().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        let log = self.0.log.borrow();
+        Ok(log.entries.range(range).map(|(_, cached)| cached.entry.clone()).collect())
+    }
+
+    /// The entries for one request to a follower.
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        for (_, CachedEntry { entry, span }) in self.0.log.borrow().entries.range(start..end) {
+            batch_bytes += span.len();
+            if batch_bytes > MAX_BATCH_BYTES && !batch.is_empty() {
+                break;
+            }
+            batch.push(entry.clone());
+        }
+        Ok(batch)
     }
 }
 
@@ -215,7 +283,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
         let log = self.0.log.borrow();
-        let last = log.entries.last_key_value().map(|(_, entry)| entry.log_id);
+        let last = log.entries.last_key_value().map(|(_, cached)| cached.entry.log_id);
         Ok(LogState { last_purged_log_id: log.last_purged, last_log_id: last.or(log.last_purged) })
     }
 
@@ -256,8 +324,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             Ok(())
         });
         result.map_err(|error| StorageIOError::write_logs(&error))?;
-        let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
-        self.0.log.borrow_mut().entries.extend(entries);
+        for (entry, json) in entries.into_iter().zip(&encoded) {
+            self.0.log.borrow_mut().push(entry, json.len());
+        }
+        self.0.appended.notify_waiters();
         flushed.log_io_completed(Ok(()));
         Ok(())
     }

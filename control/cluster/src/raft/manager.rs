@@ -12,17 +12,16 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
-use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, Snapshot};
+use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::log_store::{self, LogStore};
+use super::snapshot_transfer::{CHUNK_PATH, Reassembly, SNAPSHOT_PATH, SnapshotMessage};
 use super::state_machine::StateMachine;
-use super::transport::{
-    APPEND_PATH, PRE_VOTE_PATH, RaftLink, RaftTransport, SNAPSHOT_PATH, SnapshotMessage, VOTE_PATH,
-};
+use super::transport::{APPEND_PATH, PRE_VOTE_PATH, RaftLink, RaftTransport, VOTE_PATH};
 use super::types::{RaftTypes, config};
 use crate::HostId;
 use crate::rpc::{Response, RpcError};
@@ -32,6 +31,10 @@ use crate::state::{Command, RaftOperation, Reply};
 
 pub(crate) const FILE_NAME: &str = "managers.redb";
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
+/// A log of this size is replaced by a snapshot, however few entries it has. An eighth is retained for lagging followers.
+pub(super) const MAX_LOG_BYTES: usize = 8 << 20;
+/// A leader with a log of this size accepts no commands. Without a quorum, its entries cannot be replaced by a snapshot.
+const MAX_BACKLOG_BYTES: usize = 4 * MAX_LOG_BYTES;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many entries a learner may lag behind when it is promoted to voter.
@@ -66,6 +69,7 @@ pub(crate) struct Manager {
     pub(super) host_id: HostId,
     pub(crate) raft: Raft<RaftTypes>,
     pub(crate) machine: StateMachine,
+    incoming_snapshot: Reassembly,
     started: Instant,
 }
 
@@ -86,7 +90,8 @@ impl Manager {
         if is_sole_voter {
             raft.trigger().elect().await.map_err(Box::new)?;
         }
-        Ok(Self { host_id, raft, machine, started: Instant::now() })
+        let incoming_snapshot = Reassembly::default();
+        Ok(Self { host_id, raft, machine, incoming_snapshot, started: Instant::now() })
     }
 
     /// Deletes the Raft log. This host must not be a manager.
@@ -138,6 +143,12 @@ impl Manager {
                  first"
             )));
         }
+        if self.machine.log.bytes() > MAX_BACKLOG_BYTES {
+            let leader = self.raft.metrics().borrow().current_leader;
+            if leader == Some(self.host_id) {
+                return Err(RpcError::Elsewhere(None));
+            }
+        }
         let command = Command { time: since_epoch(), wish: operation };
         match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
             Ok(Ok(response)) => Ok(response.data),
@@ -178,6 +189,29 @@ impl Manager {
                 }
             }
             sleep(self.time_to_next_tick(RECONCILE_INTERVAL)).await;
+        }
+    }
+
+    /// Compacts the log whenever it exceeds [`MAX_LOG_BYTES`]. It never returns.
+    pub(crate) async fn limit_log_size(self) {
+        loop {
+            self.machine.log.wait_until_larger_than(MAX_LOG_BYTES).await;
+            self.compact_log(MAX_LOG_BYTES / 8).await;
+            sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    /// Takes a snapshot, and purges the entries in it except for the log's last `retained_bytes`. Errors are ignored: Raft has then
+    /// stopped, or the caller finds the log unchanged.
+    pub(super) async fn compact_log(&self, retained_bytes: usize) {
+        let applied = self.raft.metrics().borrow().last_applied;
+        let is_covered = move |metrics: &RaftMetrics<_, _>| metrics.snapshot >= applied;
+        if !is_covered(&self.raft.metrics().borrow()) {
+            let _ = self.raft.trigger().snapshot().await;
+            let _ = self.raft.wait(Some(COMMIT_TIMEOUT)).metrics(is_covered, "a snapshot").await;
+        }
+        if let Some(index) = self.machine.log.last_index_before_tail(retained_bytes) {
+            let _ = self.raft.trigger().purge_log(index).await;
         }
     }
 
@@ -281,11 +315,11 @@ impl Manager {
                 dispatch(body, pre_vote).await
             }
             SNAPSHOT_PATH => {
-                let install = async |SnapshotMessage { vote, meta, state }| {
-                    let snapshot = Box::new(state.get().as_bytes().to_vec());
-                    raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await
-                };
-                dispatch(body, install).await
+                dispatch(body, async |message: SnapshotMessage| message.install(raft).await).await
+            }
+            CHUNK_PATH => {
+                dispatch(body, async |chunk| self.incoming_snapshot.receive(raft, chunk).await)
+                    .await
             }
             _ => return None,
         })

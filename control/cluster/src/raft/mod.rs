@@ -6,7 +6,11 @@ pub(crate) mod election;
 pub mod log_store;
 pub mod manager;
 pub(crate) mod restart;
+pub(crate) mod set_aside;
+pub(crate) mod snapshot_transfer;
 pub mod state_machine;
+#[cfg(test)]
+mod tests;
 pub(crate) mod transport;
 pub mod types;
 

@@ -10,12 +10,11 @@ use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, SnapshotMeta};
+use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use tokio::time::timeout;
 
+use super::snapshot_transfer;
 use super::types::{RaftTypes, Vote};
 use crate::HostId;
 use crate::rpc::{RpcClient, RpcError};
@@ -23,14 +22,6 @@ use crate::rpc::{RpcClient, RpcError};
 pub(crate) const APPEND_PATH: &str = "/v1/managers/append";
 pub(crate) const VOTE_PATH: &str = "/v1/managers/vote";
 pub(super) const PRE_VOTE_PATH: &str = "/v1/managers/pre-vote";
-pub(super) const SNAPSHOT_PATH: &str = "/v1/managers/snapshot";
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SnapshotMessage {
-    pub(super) vote: Vote,
-    pub(super) meta: SnapshotMeta<HostId, BasicNode>,
-    pub(super) state: Box<RawValue>,
-}
 
 /// The current address of each host. An address that a host has reported directly applies until the managers commit another.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
@@ -126,13 +117,15 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        Snapshot { meta, snapshot }: Snapshot<RaftTypes>,
-        _: impl Future<Output = ReplicationClosed> + 'static,
+        snapshot: Snapshot<RaftTypes>,
+        cancel: impl Future<Output = ReplicationClosed> + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let state = serde_json::from_slice(&snapshot).map_err(to_unreachable)?;
-        let message = SnapshotMessage { vote, meta, state };
-        let response = timeout(option.hard_ttl(), self.link.call(SNAPSHOT_PATH, &message)).await;
-        Ok(response.map_err(to_unreachable)?.map_err(to_unreachable)?)
+        let transfer = snapshot_transfer::send(&mut self.link, vote, snapshot, option.hard_ttl());
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            response = transfer => Ok(response.map_err(to_unreachable)?),
+        }
     }
 }

@@ -27,6 +27,9 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
         assert_eq!(subnet(host, "after"), new_subnet);
         wait_for_backends(host, 3);
     }
+    for host in [a, b, c] {
+        assert_eq!(host.run("stat -c %a /var/lib/heddle/managers.redb.before-epoch-*"), "600");
+    }
     c.run("heddle cluster promote host-a && heddle cluster promote host-b");
     wait_for_voters(a, &["host-a", "host-b", "host-c"]);
     c.kill_and_wait("heddle", "KILL");

@@ -17,6 +17,7 @@ use crate::node::thread::Error;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::{self, FILE_NAME, Manager, SNAPSHOT_INTERVAL};
 use crate::raft::restart::replay;
+use crate::raft::set_aside::set_aside;
 use crate::raft::transport::RpcLink;
 use crate::rpc::paths::STATUS_PATH;
 use crate::rpc::{RpcClient, RpcError};
@@ -61,7 +62,8 @@ impl LocalNode {
                 was_manager = self.is_manager(),
                 "the cluster was recovered; this host follows the new epoch as a worker"
             );
-            self.delete_raft_log().await;
+            self.set_aside_superseded_log().await;
+            self.credentials.lost_revision = None;
             (self.credentials.epoch, self.needs_saving) = (epoch, true);
             // A cached view from before the recovery may still list this host as a manager, so it is corrected here.
             if self.credentials.view.revision < epoch.first_log_index() {
@@ -80,6 +82,18 @@ impl LocalNode {
             self.announced_manager = Some(manager);
             self.update_managers();
             self.restart_view_polling();
+        }
+    }
+
+    /// Stops Raft and sets its log aside, if another host has recovered the cluster.
+    pub(crate) async fn set_aside_superseded_log(&mut self) {
+        let epoch = self.member_rpc.trust.epoch();
+        if epoch > self.credentials.epoch {
+            self.stop_raft().await;
+            if let Err(error) = set_aside(&self.resources.directory, epoch) {
+                tracing::error!(%error, "cannot keep the Raft log from before the recovery");
+                Manager::delete_log(&self.resources.directory);
+            }
         }
     }
 
@@ -110,6 +124,7 @@ impl LocalNode {
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
         self.tasks.raft.spawn_local(manager.clone().run_timers(new_link));
         self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
+        self.tasks.raft.spawn_local(manager.clone().limit_log_size());
         self.tasks.raft.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {
             let announcer = announce_epoch(manager.clone(), self.member_rpc.clone(), host);
