@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster::GrantError;
 use cluster::ipam::allocator::{AllocError, AllocRequest, Grant};
+use cluster::state::permissions::Denial;
 use daemon::{Kind, publish};
 use hyper::StatusCode;
 use serde_json::Value;
@@ -52,6 +53,7 @@ impl Api {
 
     /// Removes a network through the cluster's managers. Returns false if the network does not belong to the cluster.
     pub(crate) async fn remove_cluster_network(&self, name: &str) -> Result<bool, ApiResponse> {
+        self.daemon.borrow().authorize_network_removal(name)?;
         let local_blocks = self.daemon.borrow_mut().give_up(name)?;
         let Some(local_blocks) = local_blocks else { return Ok(false) };
         for block in local_blocks {
@@ -72,6 +74,7 @@ impl Api {
     }
 
     pub(crate) async fn grant_or_error(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
+        self.daemon.borrow().authorize(&request)?;
         self.request_grant(request).await.map_err(|error| self.grant_error(&error))
     }
 
@@ -93,5 +96,11 @@ impl Api {
                 ApiResponse::error(StatusCode::SERVICE_UNAVAILABLE, reason)
             }
         }
+    }
+}
+
+impl From<Denial> for ApiResponse {
+    fn from(denial: Denial) -> Self {
+        Self::error(StatusCode::FORBIDDEN, denial)
     }
 }

@@ -6,7 +6,7 @@ use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
 use cluster::pki::token::BadToken;
-use cluster::state::catalog::SwarmObject;
+use cluster::state::catalog::{CatalogChange, ClusterSettings, PERMISSIONS_VERSION, SwarmObject};
 use cluster::{AdminCommand, AdminReply, Backup, Error, MaintenanceError, NodeInfo};
 use config::Seed;
 use daemon::Daemon;
@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::response::{ApiResponse, Reply};
 use super::{Api, body, wait_while};
 
-/// Timeout for the local daemon to learn that this host has joined or left the cluster.
+/// Timeout for the local daemon to learn that this host has joined or left the cluster, or of new settings.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a host to join as a manager. It is below the 30 s after which API clients time out.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
@@ -68,6 +68,14 @@ pub(crate) struct Pools {
     pools: Vec<Pool>,
 }
 
+/// The body of `settings`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SettingsChange {
+    /// Whether only managers may create, change and remove networks, services and ports that all hosts publish.
+    managers_only: bool,
+}
+
 /// The body of `dismiss`.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -94,6 +102,8 @@ impl Api {
         let mut swarm_node = None;
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
+            (&Method::GET, "settings") => return Ok(ApiResponse::ok(self.cluster_settings()?)),
+            (&Method::POST, "settings") => return self.configure_cluster(body::parse(body)?).await,
             (&Method::POST, "backup") => {
                 return self.run_maintenance(|daemon| daemon.cluster().backup()).await;
             }
@@ -173,6 +183,29 @@ impl Api {
         let health = self.daemon.borrow().cluster().health();
         let health = health.await.map_err(|_| Error::Ended)?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
+    }
+
+    fn cluster_settings(&self) -> Result<ClusterSettings, Error> {
+        let daemon = self.daemon.borrow();
+        let view = daemon.known_of_cluster();
+        if view.members.is_empty() { Err(Error::Alone) } else { Ok(view.settings()) }
+    }
+
+    async fn configure_cluster(&self, change: SettingsChange) -> Reply {
+        let mut settings = self.cluster_settings()?;
+        settings.managers_only = change.managers_only;
+        let members = self.daemon.borrow().known_of_cluster().members.clone();
+        if let Some(old) = members.values().find(|member| member.version < PERMISSIONS_VERSION) {
+            return Err(ApiResponse::conflict(format!(
+                "`{}` runs an older heddle, which does not support this setting: upgrade it first",
+                old.name
+            )));
+        }
+        self.grant_or_error(CatalogChange::Configure(settings).to_request()).await?;
+        // The change is committed, so a timeout is not an error.
+        wait_while(MEMBERSHIP_TIMEOUT, || self.cluster_settings().is_ok_and(|old| old != settings))
+            .await;
+        Ok(ApiResponse::empty())
     }
 
     async fn recover_cluster(&self, body: Value) -> Reply {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster::GrantError;
 use cluster::ipam::allocator::{AllocError, Grant};
 use cluster::state::catalog::CatalogChange;
+use cluster::state::permissions::Denial;
 use daemon::{Kind, graceful};
 use hyper::StatusCode;
 use serde_json::Value;
@@ -47,7 +48,7 @@ impl Api {
         };
         if let Err(error) = self.transfer_to_cluster(kind, &name).await {
             self.daemon.borrow_mut().remove(kind, &name)?;
-            return Err(self.grant_error(&error));
+            return Err(error);
         }
         self.object_response(StatusCode::CREATED, kind, &name)
     }
@@ -110,7 +111,7 @@ impl Api {
             _ => self.daemon.borrow_mut().update(kind, name, patch)?,
         }
         if let Err(error) = self.transfer_to_cluster(kind, name).await {
-            tracing::warn!(name, %error, "the service still belongs to this host");
+            tracing::warn!(name, error = error.message(), "the service still belongs to this host");
         }
         Ok(())
     }
@@ -126,6 +127,7 @@ impl Api {
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let revision = self.daemon.borrow().catalog_revision(kind, name);
             let Some(change) = compute(revision).await? else { return Ok(false) };
+            self.daemon.borrow().authorize(&change.to_request())?;
             if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
                 return Ok(true);
             }
@@ -136,9 +138,19 @@ impl Api {
 
     /// Transfers the ownership of a local service to the cluster, if the service is eligible.
     /// Without a quorum, the service keeps working as a local one, and the request stays queued.
-    async fn transfer_to_cluster(&self, kind: Kind, name: &str) -> Result<(), GrantError> {
+    async fn transfer_to_cluster(&self, kind: Kind, name: &str) -> Result<(), ApiResponse> {
         let change = (kind == Kind::Service).then(|| self.daemon.borrow().service_handover(name));
         let Some(change) = change.flatten() else { return Ok(()) };
+        let permission = self.daemon.borrow().authorize(&change.to_request());
+        if let Err(Denial::SwarmPort(_)) = permission {
+            tracing::warn!(
+                name,
+                "the service belongs to this host, and other hosts' programs keep its ports: only a \
+                 manager's `mode = \"swarm\"` takes them"
+            );
+            return Ok(());
+        }
+        permission?;
         match self.commit(&change, kind, name, None).await {
             Err(GrantError::Unanswered(error)) => {
                 tracing::warn!(name, error, "the service still belongs to this host");
@@ -146,7 +158,7 @@ impl Api {
             }
             // It is not an error if another host defined the service first: the local service is then replaced, or overrides it on this
             // host.
-            result => result.map(drop),
+            result => result.map(drop).map_err(|error| self.grant_error(&error)),
         }
     }
 

@@ -103,6 +103,14 @@ impl ApiResponse {
         }
     }
 
+    /// The text of an error response.
+    pub(crate) fn message(&self) -> Option<&str> {
+        match &self.contents {
+            Contents::Json(body) => body["error"].as_str(),
+            Contents::Stream(..) => None,
+        }
+    }
+
     /// Applies `change` to every string in a JSON body, including object keys.
     pub(crate) fn map_strings(mut self, change: impl Fn(&str) -> String) -> Self {
         let Some(body) = self.json_mut() else { return self };

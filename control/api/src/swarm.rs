@@ -103,11 +103,14 @@ impl Api {
             (&Method::PUT, Some("nodes")) => {
                 let Binding { host, node } = body::parse(body)?;
                 let request = CatalogChange::BindNode { host, node }.to_request();
+                let refusal = || {
+                    ApiResponse::conflict(
+                        "only a manager can bind a member of the cluster to a node",
+                    )
+                };
+                self.daemon.borrow().authorize(&request).map_err(|_| refusal())?;
                 self.request_grant(request).await.map_err(|error| match error {
-                    GrantError::Refused(AllocError::NotHeld) => {
-                        let error = "only a manager can bind a member of the cluster to a node";
-                        ApiResponse::conflict(error)
-                    }
+                    GrantError::Refused(AllocError::NotHeld) => refusal(),
                     other => self.grant_error(&other),
                 })?;
             }
@@ -133,7 +136,12 @@ impl Api {
                 response.complete = false;
                 break;
             }
-            match self.request_grant(change.to_request()).await {
+            let request = change.to_request();
+            if let Err(denial) = self.daemon.borrow().authorize(&request) {
+                response.errors.insert(name, denial.to_string());
+                continue;
+            }
+            match self.request_grant(request).await {
                 Ok(_) => applied_count += 1,
                 // Another manager's watcher has already changed the service.
                 Err(GrantError::Refused(AllocError::NotHeld)) => response.complete = false,

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `node` | the cluster thread and its tasks: joining, RPC handlers, manager sessions, record sync, recovery |
 //! | [`raft`] | log store, state machine, Raft snapshots and transport, with `openraft` |
-//! | [`state`] | the replicated state: members, network membership, gossip keys; no I/O, no clock |
+//! | [`state`] | the replicated state: members, network membership, gossip keys, permissions; no I/O, no clock |
 //! | [`ipam`] | the managers' allocator, part of that state |
 //! | [`ipam_client`] | a host's requests to the allocator, and its stored grants |
 //! | [`records`] | each host's signed records, and their anti-entropy sync |

@@ -4,6 +4,7 @@
 pub mod gossip_keys;
 pub mod members;
 pub mod network_members;
+pub mod permissions;
 pub(crate) mod recovery;
 pub mod version;
 pub mod view;
@@ -287,7 +288,7 @@ impl State {
             }
             AllocRequest::RemoveNetwork { name } => {
                 let result = self.allocations.apply(host, op.clone(), underlay, self.clock.now);
-                result.inspect(|_| _ = self.catalog.networks.remove(name))
+                result.inspect(|_| self.catalog.forget_network(name))
             }
             _ => self.allocations.apply(host, op, underlay, self.clock.now),
         }

@@ -23,6 +23,7 @@ mod local_records;
 mod members;
 mod network_updates;
 mod networks;
+mod permissions;
 pub(crate) mod readiness;
 mod record_cache;
 mod services;

@@ -9,6 +9,7 @@ use ::cluster::ipam::allocator::{AllocError, AllocRequest, Grant, NetworkDefinit
 use ::cluster::ipam_client::local_pool::PendingGrant;
 use ::cluster::raft::view::View;
 use ::cluster::state::catalog::CatalogChange;
+use ::cluster::state::permissions::Denial;
 use ::cluster::{AddressBlock, ClusterEvent, HostId, Liveness, NodeInfo, Thread};
 use base::descriptors::FdList;
 use config::{Config, Fingerprint, Host, Seed};
@@ -284,6 +285,16 @@ impl Daemon {
         self.cluster.state.missing_allocation(&self.local, kind, body)
     }
 
+    /// Checks that this host may make a request to the managers.
+    pub fn authorize(&self, request: &AllocRequest) -> Result<(), Denial> {
+        self.cluster.shared().authorize(&self.local, request)
+    }
+
+    /// Checks that this host may remove a network from the cluster. Any host may remove a local one.
+    pub fn authorize_network_removal(&self, name: &str) -> Result<(), Denial> {
+        self.cluster.shared().authorize_network_removal(&self.local, name)
+    }
+
     /// Registers an allocation request that is about to be sent to the managers.
     pub fn wait(&self) -> PendingGrant {
         self.cluster.state.begin_grant_wait()
@@ -350,7 +361,8 @@ impl Daemon {
         self.cluster.state.set_swarm_address(&mut self.local, address)
     }
 
-    /// Records that Docker swarm assigns the addresses in a network. It has no effect on a local network.
+    /// Records that Docker swarm assigns the addresses in a network. A manager also records in the cluster that the network belongs to
+    /// the swarm. It has no effect on a local network.
     pub fn note_swarm_network(&mut self, name: String) {
         self.cluster.state.note_swarm_network(self.local.model(), name)
     }

@@ -71,6 +71,13 @@ pub(super) enum Cluster {
         #[arg(long)]
         json: bool,
     },
+    /// Show or change the cluster's settings.
+    Settings {
+        /// Whether only managers may create, change and remove networks, services and ports that all
+        /// hosts publish.
+        #[arg(long, value_name = "BOOL")]
+        managers_only: Option<bool>,
+    },
     /// Remove a host that is permanently gone, and release its resources.
     Rm {
         /// The host's name.
@@ -124,6 +131,12 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
             if json { print_json(&body) } else { print(usage_table(&body)) }
         }
         Cluster::Pools { set, .. } => post("pools", json!({ "pools": set })),
+        Cluster::Settings { managers_only: None } => {
+            print_json(&client.fetch("/v1/cluster/settings")?)
+        }
+        Cluster::Settings { managers_only: Some(value) } => {
+            post("settings", json!({ "managers_only": value }))
+        }
         Cluster::Rm { host } => post("dismiss", json!({ "host": host })),
         Cluster::RotateKeys => post("rotate-keys", json!({})),
         Cluster::RotateCa => rotate_ca(client),

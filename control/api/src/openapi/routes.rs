@@ -1,6 +1,7 @@
 //! The OpenAPI description of every API route.
 
 use cluster::ipam::allocator::Usage;
+use cluster::state::catalog::ClusterSettings;
 use cluster::{Backup, Recovered, Rotated};
 use daemon::hot_restart::Report;
 use daemon::{Kind, Reloaded, SwarmServices, SwarmStatus};
@@ -9,7 +10,7 @@ use serde_json::json;
 
 use super::operation::Operation;
 use super::schemas::{object_with_key, patch_schema, request, response, schema_ref, uint_schema};
-use crate::cluster::{HostRemoval, Join, Leave, Pools, Recover, RoleChange, Token};
+use crate::cluster::{HostRemoval, Join, Leave, Pools, Recover, RoleChange, SettingsChange, Token};
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
 use crate::response::NDJSON_TYPE;
@@ -129,6 +130,11 @@ fn cluster_routes() -> Vec<Operation> {
         post("pools", "Set the subnet pools for new networks.").body(request::<Pools>()),
         cluster_route("get", "pools", "Get the usage of the cluster's pools.")
             .returns(object_with_key("usage", response::<Vec<Usage>>())),
+        post("settings", "Change the cluster's settings.")
+            .body(request::<SettingsChange>())
+            .errors(&[404, 409, 500, 503]),
+        cluster_route("get", "settings", "Get the cluster's settings.")
+            .returns(response::<ClusterSettings>()),
         cluster_route("get", "health", "Examine this host's membership, for `heddle doctor`.")
             .returns(response::<doctor::Node>()),
     ]

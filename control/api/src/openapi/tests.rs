@@ -58,6 +58,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     r#"post cluster/token {"role": "worker", "rotate": true}"#,
     "get cluster/pools",
     r#"post cluster/pools {"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#,
+    r#"post cluster/settings {"managers_only": true}"#,
+    "get cluster/settings",
     "post cluster/rotate-keys",
     "get cluster/health",
     "post cluster/rotate-ca",

@@ -1,5 +1,6 @@
 //! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
-//! services, the swarm node of each member, and the revisions of updated networks.
+//! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added the
+//! cluster's settings, and which networks belong to a swarm.
 //!
 //! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
 //! envelopes, under names that start with `/`. No network has such a name.
@@ -7,15 +8,15 @@
 //! | content | envelope | name |
 //! |---|---|---|
 //! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
-//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME` |
+//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/swarm-network/NAME`, `/settings` |
 //!
 //! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
-//! with their view.
+//! with their view. A change has its own [permissions](crate::state::permissions), not those of its envelope.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use config::is_name;
+use config::{Problem, is_name};
 use serde::{Deserialize, Serialize};
 
 use crate::HostId;
@@ -23,6 +24,18 @@ use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, NetworkDefin
 
 /// The protocol version that all members need before the catalog can be changed.
 pub const CATALOG_VERSION: u32 = 2;
+/// The protocol version that all members need before the cluster's settings can be changed, or a network be marked as a swarm's.
+pub const PERMISSIONS_VERSION: u32 = 3;
+
+/// The cluster's settings.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[non_exhaustive]
+pub struct ClusterSettings {
+    /// Whether only managers may create, change and remove networks, services and ports that all hosts publish.
+    pub managers_only: bool,
+}
 
 /// A service that belongs to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +51,7 @@ pub struct ServiceDefinition {
     pub ports: Vec<(u8, u16)>,
     /// The Docker swarm service that this service is derived from, if any.
     pub swarm: Option<SwarmObject>,
-    /// The service's configuration, as JSON with the keys of `[[service]]`. Managers do not parse it, so all versions store the same.
+    /// The service's configuration, as JSON with the keys of `[[service]]`. The state machine does not parse it, so all versions store the same.
     pub body: String,
 }
 
@@ -87,6 +100,13 @@ pub enum CatalogChange {
         /// The Docker swarm node that runs on the member.
         node: SwarmObject,
     },
+    /// Records that a network belongs to a Docker swarm, until it is removed. Only managers may request this.
+    MarkSwarmNetwork {
+        /// The network's name.
+        name: String,
+    },
+    /// Replaces the cluster's settings. Only managers may request this.
+    Configure(ClusterSettings),
 }
 
 /// An object of the catalog, as hosts receive it.
@@ -99,6 +119,10 @@ pub enum CatalogEntry {
     Node(HostId, SwarmObject),
     /// The name and revision of a network that has been updated.
     Network(String, u64),
+    /// The name of a network that belongs to a Docker swarm.
+    SwarmNetwork(String),
+    /// The cluster's settings, if they are not the defaults.
+    Settings(ClusterSettings),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +130,18 @@ pub(crate) struct Catalog {
     services: BTreeMap<String, ServiceDefinition>,
     pub(crate) nodes: BTreeMap<HostId, SwarmObject>,
     /// The revision of each network that has been updated.
-    pub(crate) networks: BTreeMap<String, u64>,
+    networks: BTreeMap<String, u64>,
+    #[serde(default)]
+    swarm_networks: BTreeSet<String>,
+    #[serde(default)]
+    settings: ClusterSettings,
+}
+
+impl ServiceDefinition {
+    /// Parses the service's configuration.
+    pub fn parse(&self) -> Result<config::Service, Vec<Problem>> {
+        config::Service::from_other(serde_json::from_str(&self.body).unwrap_or_default())
+    }
 }
 
 impl SwarmObject {
@@ -136,6 +171,26 @@ impl CatalogChange {
         is_catalog_change.then(|| serde_json::from_str(settings).ok()).flatten()
     }
 
+    /// The protocol version that introduced this change.
+    pub(crate) fn min_version(&self) -> u32 {
+        match self {
+            Self::PutService { .. }
+            | Self::RemoveService { .. }
+            | Self::UpdateNetwork { .. }
+            | Self::BindNode { .. } => CATALOG_VERSION,
+            Self::MarkSwarmNetwork { .. } | Self::Configure(_) => PERMISSIONS_VERSION,
+        }
+    }
+
+    /// The revision that the changed object must have.
+    pub(crate) fn expected_revision(&self) -> Option<u64> {
+        match self {
+            Self::PutService { expected, .. } | Self::UpdateNetwork { expected, .. } => *expected,
+            Self::RemoveService { expected, .. } => Some(*expected),
+            Self::BindNode { .. } | Self::MarkSwarmNetwork { .. } | Self::Configure(_) => None,
+        }
+    }
+
     pub(crate) fn is_within_limits(&self) -> bool {
         match self {
             Self::PutService {
@@ -143,7 +198,10 @@ impl CatalogChange {
             } => {
                 is_name(name) && is_name(network) && swarm.iter().all(SwarmObject::is_within_limits)
             }
-            Self::RemoveService { name, .. } | Self::UpdateNetwork { name, .. } => is_name(name),
+            Self::RemoveService { name, .. }
+            | Self::UpdateNetwork { name, .. }
+            | Self::MarkSwarmNetwork { name } => is_name(name),
+            Self::Configure(_) => true,
             Self::BindNode { node, .. } => node.is_within_limits(),
         }
     }
@@ -163,9 +221,11 @@ impl CatalogEntry {
     /// Encodes this entry as a network definition, so that it can be sent in the `networks` of a cluster view.
     pub fn to_pseudo_network(&self) -> NetworkDefinition {
         let name = match self {
-            Self::Service(service) => format!("/service/{}", service.name),
+            Self::Service(service) => format!("{SERVICE_PREFIX}{}", service.name),
             Self::Node(host, _) => format!("/node/{host}"),
             Self::Network(name, _) => format!("/network/{name}"),
+            Self::SwarmNetwork(name) => format!("{SWARM_NETWORK_PREFIX}{name}"),
+            Self::Settings(_) => SETTINGS_NAME.to_owned(),
         };
         NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: to_json(self) }
     }
@@ -201,6 +261,11 @@ impl Catalog {
                 self.networks.insert(name, revision);
             }
             CatalogChange::BindNode { host, node } => _ = self.nodes.insert(host, node),
+            CatalogChange::MarkSwarmNetwork { name } => {
+                allocations.check_network_exists(&name)?;
+                self.swarm_networks.insert(name);
+            }
+            CatalogChange::Configure(settings) => self.settings = settings,
         }
         Ok(())
     }
@@ -218,6 +283,8 @@ impl Catalog {
                 CatalogEntry::Service(spec) => _ = self.services.insert(spec.name.clone(), spec),
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
+                CatalogEntry::SwarmNetwork(name) => _ = self.swarm_networks.insert(name),
+                CatalogEntry::Settings(settings) => self.settings = settings,
             }
         }
         // Errors are ignored: releasing ports cannot fail, and the managers had already granted these ports without conflict.
@@ -236,7 +303,17 @@ impl Catalog {
         let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
         let networks = self.networks.iter();
         let networks = networks.map(|(name, number)| CatalogEntry::Network(name.clone(), *number));
-        services.chain(nodes).chain(networks).map(|entry| entry.to_pseudo_network())
+        let swarm_networks = self.swarm_networks.iter().cloned().map(CatalogEntry::SwarmNetwork);
+        let has_settings = self.settings != ClusterSettings::default();
+        let settings = has_settings.then_some(CatalogEntry::Settings(self.settings));
+        let entries = services.chain(nodes).chain(networks).chain(swarm_networks).chain(settings);
+        entries.map(|entry| entry.to_pseudo_network())
+    }
+
+    /// Drops the entries of a removed network.
+    pub(crate) fn forget_network(&mut self, name: &str) {
+        self.networks.remove(name);
+        self.swarm_networks.remove(name);
     }
 
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
@@ -272,6 +349,9 @@ fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
+pub(crate) const SERVICE_PREFIX: &str = "/service/";
+pub(crate) const SWARM_NETWORK_PREFIX: &str = "/swarm-network/";
+pub(crate) const SETTINGS_NAME: &str = "/settings";
 const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.
 const MAX_CHANGE_BYTES: usize = 256 << 10;

@@ -23,7 +23,8 @@ use super::rollback::RollbackDetector;
 use super::rpc_server::Caller;
 use super::status::{LocalStatus, MemberRpc, StatusRequest};
 use crate::epoch::Epoch;
-use crate::ipam::catalog::SwarmObject;
+use crate::ipam::allocator::AllocRequest;
+use crate::ipam::catalog::{CatalogChange, SwarmObject};
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
 use crate::pki::token::swarm_node_of;
 use crate::pki::trust::Authenticated;
@@ -328,6 +329,26 @@ impl Manager {
         Ok(())
     }
 
+    /// Checks the permissions of the requesting host against the current state.
+    async fn authorize(&self, Request { host, asks, .. }: &Request) -> Result<(), RpcError> {
+        if !asks.iter().any(AllocRequest::needs_permission) {
+            return Ok(());
+        }
+        self.ensure_caught_up().await?;
+        for request in asks {
+            self.machine.latest_view().authorize(*host, request).map_err(RpcError::refused)?;
+            // Such a change could replace a definition that is committed after this check.
+            let expected =
+                CatalogChange::from_request(request).and_then(|change| change.expected_revision());
+            if expected > Some(self.machine.state().revision()) {
+                return Err(RpcError::refused(
+                    "the change expects a revision that does not exist yet",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     async fn serve_member(
         &self,
         rollback: &RollbackDetector,
@@ -359,6 +380,7 @@ impl Manager {
                         "the request exceeds the cluster's limits or contains an invalid name",
                     );
                 }
+                self.authorize(&request).await?;
                 encode_response(&self.propose(RaftOperation::Serve(request)).await?)
             }
             NODE_INFO_PATH => {

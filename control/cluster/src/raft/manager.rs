@@ -129,6 +129,17 @@ impl Manager {
         }
     }
 
+    /// Ensures that this manager is the leader, and has applied the entries of all earlier leaders. Unlike
+    /// [`Self::ensure_linearizable`], it usually asks no other manager, so it suits a read that is followed by a proposal.
+    pub(crate) async fn ensure_caught_up(&self) -> Result<(), RpcError> {
+        let RaftMetrics { state, last_applied, current_term, .. } = *self.raft.metrics().borrow();
+        if state.is_leader() && last_applied.is_some_and(|last| last.leader_id.term == current_term)
+        {
+            return Ok(());
+        }
+        self.ensure_linearizable().await
+    }
+
     /// Commits an operation through Raft. It is refused if any member's protocol version is too old for it.
     pub(crate) async fn propose(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
         let outdated_member =
@@ -205,7 +216,8 @@ impl Manager {
     /// stopped, or the caller finds the log unchanged.
     pub(super) async fn compact_log(&self, retained_bytes: usize) {
         let applied = self.raft.metrics().borrow().last_applied;
-        let is_covered = move |metrics: &RaftMetrics<_, _>| metrics.snapshot >= applied;
+        let is_covered =
+            move |metrics: &RaftMetrics<HostId, BasicNode>| metrics.snapshot >= applied;
         if !is_covered(&self.raft.metrics().borrow()) {
             let _ = self.raft.trigger().snapshot().await;
             let _ = self.raft.wait(Some(COMMIT_TIMEOUT)).metrics(is_covered, "a snapshot").await;

@@ -84,6 +84,11 @@ impl StateMachine {
         }
     }
 
+    /// The same as [`Self::view`] as of the last change that hosts are notified of, without a copy.
+    pub(crate) fn latest_view(&self) -> Ref<'_, View> {
+        Ref::map(self.recent_views.borrow(), |views| views.front().expect("`new` adds a view"))
+    }
+
     /// Waits until a host's view is newer than `known`, and returns the update.
     pub async fn next(&self, host: HostId, known: Revision) -> Update {
         let mut counters = self.counters.subscribe();

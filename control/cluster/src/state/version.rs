@@ -13,12 +13,12 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
-//! | 3 | swarm services whose published ports are objects of their own |
+//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and the marks of swarm networks in the catalog |
 
 use std::collections::BTreeMap;
 
 use super::RaftOperation;
-use super::catalog::{CATALOG_VERSION, CatalogChange};
+use super::catalog::CatalogChange;
 use super::members::{Change, Member};
 use crate::HostId;
 use crate::ipam::allocator::AllocRequest;
@@ -53,8 +53,10 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
+    if let Some(change) = CatalogChange::from_request(op) {
+        return change.min_version();
+    }
     match op {
-        _ if CatalogChange::from_request(op).is_some() => CATALOG_VERSION,
         AllocRequest::Review
         | AllocRequest::Attend { .. }
         | AllocRequest::CreateNetwork { .. }

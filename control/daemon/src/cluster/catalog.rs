@@ -7,7 +7,9 @@ use base::join_errors;
 use cluster::HostId;
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::raft::view::View;
-use cluster::state::catalog::{CATALOG_VERSION, CatalogEntry, ServiceDefinition, SwarmObject};
+use cluster::state::catalog::{
+    CATALOG_VERSION, CatalogEntry, ClusterSettings, ServiceDefinition, SwarmObject,
+};
 use serde_json::Value;
 
 use super::state::SharedState;
@@ -21,6 +23,7 @@ pub(super) struct Catalog {
     pub(super) services: BTreeMap<String, DefinedService>,
     pub(super) swarm_nodes: BTreeMap<HostId, SwarmObject>,
     pub(super) network_revisions: BTreeMap<String, u64>,
+    pub(super) settings: ClusterSettings,
     raw_entries: Vec<NetworkDefinition>,
 }
 
@@ -52,6 +55,7 @@ impl Catalog {
                 CatalogEntry::Network(name, revision) => {
                     _ = self.network_revisions.insert(name, revision)
                 }
+                CatalogEntry::Settings(settings) => self.settings = settings,
                 _ => {}
             }
         }
@@ -70,8 +74,7 @@ impl Catalog {
 
 impl DefinedService {
     fn parse(definition: ServiceDefinition) -> Self {
-        let body = serde_json::from_str(&definition.body).unwrap_or_default();
-        let spec = config::Service::from_other(body).map_err(|problems| join_errors(&problems));
+        let spec = definition.parse().map_err(|problems| join_errors(&problems));
         let (name, network) = (definition.name.clone(), definition.network.clone());
         let host = Some(CLUSTER_OWNER.to_owned());
         Self { definition, spec: spec.map(|spec| config::Service { name, network, host, ..spec }) }

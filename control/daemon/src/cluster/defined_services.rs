@@ -6,7 +6,6 @@
 //! definition arrives. Services from before protocol 2 are handed over in the same way.
 
 use cluster::state::catalog::{CatalogChange, ServiceDefinition};
-use config::service::Listener;
 use model::store::Edit;
 use model::{Model, Origin, Stored};
 use serde_json::Value;
@@ -14,6 +13,7 @@ use serde_json::Value;
 use super::ClusterSync;
 use super::catalog::{CLUSTER_OWNER, DefinedService};
 use super::ingress_ports::to_allocate;
+use super::permissions::has_only_host_ports;
 use super::services::{RemoteServices, resolved_spec, storage_key};
 use super::state::{ClusterState, SharedState};
 use crate::reconcile::LocalState;
@@ -22,11 +22,10 @@ use crate::{Error, Kind};
 impl SharedState {
     pub(crate) fn service_handover(&self, local: &LocalState, name: &str) -> Option<CatalogChange> {
         let service = local.model().services.get(name)?;
-        let is_local = |port: &Listener| port.published.is_some_and(|published| published.is_local);
         let is_for_cluster = service.origin == Origin::Api
             && self.has_catalog()
             && self.cluster_network(local.model(), &service.spec.network).is_some()
-            && (service.ports.is_empty() || !service.ports.iter().all(is_local))
+            && !has_only_host_ports(&service.spec)
             && !self.catalog.services.contains_key(name);
         let body = local.object(Kind::Service, name).filter(|_| is_for_cluster)?;
         let service = to_definition(&service.spec, body.body());
@@ -87,7 +86,7 @@ impl ClusterSync {
 }
 
 impl ClusterState {
-    /// The cluster's services in this host's networks, with their current backends.
+    /// The cluster's services in this host's networks, with their current backends. Those of a swarm come first, so they win every conflict.
     pub(super) fn joined_services(
         &self,
         local: &LocalState,
@@ -106,7 +105,10 @@ impl ClusterState {
                 spec
             }))
         };
-        let resolved = services.iter().map(|(name, service)| Some((name, with_backends(service)?)));
+        let mut services: Vec<_> = services.iter().collect();
+        services.sort_by_key(|(_, service)| service.definition.swarm.is_none());
+        let resolved =
+            services.into_iter().map(|(name, service)| Some((name, with_backends(service)?)));
         resolved.flatten().collect()
     }
 }

@@ -1,10 +1,11 @@
 //! Updates of cluster networks: turns an API patch into a catalog change, and applies updated definitions on this host.
 
+use cluster::ipam::allocator::NetworkDefinition;
 use cluster::state::catalog::CatalogChange;
+use cluster::state::permissions::FixedKeys;
 use model::Stored;
 use serde_json::Value;
 
-use super::networks::network_body;
 use super::state::ClusterState;
 use crate::merge_patch::merge;
 use crate::reconcile::LocalState;
@@ -20,7 +21,7 @@ impl ClusterState {
         let (kind, shared) = (Kind::Network, &self.shared);
         let is_cluster_owned = shared.owns_network(local.model(), name);
         let definition = shared.network_definition(name).filter(|_| is_cluster_owned);
-        let Some(old) = definition.map(network_body) else { return Ok(None) };
+        let Some(old) = definition.map(NetworkDefinition::body) else { return Ok(None) };
         let mut new_body = old.clone();
         merge(&mut new_body, patch.clone());
         kind.validate(&mut new_body)?;
@@ -36,13 +37,21 @@ impl ClusterState {
     /// Applies the cluster's updated network settings on this host, except to networks that the configuration file defines.
     pub(super) fn apply_network_updates(&mut self, local: &mut LocalState) {
         let pending_update = |name: &String| {
-            let new = Stored::Network(network_body(self.shared.network_definition(name)?));
+            let new = Stored::Network(self.shared.network_definition(name)?.body());
             local.object(Kind::Network, name).filter(|old| **old != new)?;
             self.shared.owns_network(local.model(), name).then(|| (name.clone(), new))
         };
         let updates: Vec<_> =
             self.shared.catalog.network_revisions.keys().filter_map(pending_update).collect();
         for (name, new) in updates {
+            let fixed_keys = |network: &Stored| FixedKeys::of(network.body().clone());
+            if local.object(Kind::Network, &name).and_then(fixed_keys) != fixed_keys(&new) {
+                self.warnings.warn(format!(
+                    "network `{name}` keeps its previous settings on this host: the cluster's \
+                     update is invalid, or changes its addresses or encryption"
+                ));
+                continue;
+            }
             match local.set_object(self, Kind::Network, &name, Some(new)) {
                 Ok(()) => tracing::info!(name, "cluster network updated on this host"),
                 Err(error) => self.warnings.warn(format!(
@@ -53,10 +62,9 @@ impl ClusterState {
     }
 }
 
-/// The network settings that cannot be updated: the managers' allocations depend on them, or all
-/// hosts would have to change them at the same moment.
+/// A network's name, driver and VNI, and its other fixed keys.
 fn immutable_settings(body: Value) -> Option<impl PartialEq> {
-    let network = config::Network::from_json(body).ok()?;
-    let overlay = network.overlay.map(|overlay| (overlay.vni, overlay.encrypted));
-    Some((network.name, network.driver, network.subnets, network.reserved, overlay))
+    let network = config::Network::from_json(body.clone()).ok()?;
+    let vni = network.overlay.map(|overlay| overlay.vni);
+    Some((network.name, network.driver, vni, FixedKeys::of(body)?))
 }

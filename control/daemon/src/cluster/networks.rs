@@ -48,7 +48,7 @@ impl SharedState {
 
     /// Returns as JSON the definition of a cluster network that this host has not joined.
     pub(crate) fn inspect_network(&self, name: &str) -> Option<Value> {
-        let body = network_body(self.network_definition(name)?);
+        let body = self.network_definition(name)?.body();
         let mut json = config::Network::from_json(body.clone()).ok()?.to_json();
         Routing::from_json(body).add_to_json(&mut json);
         (json["origin"], json["endpoints"]) = ("cluster".into(), json!([]));
@@ -77,7 +77,7 @@ impl SharedState {
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
         let definitions =
             self.networks().filter(|network| !model.networks.contains_key(&network.name));
-        definitions.flat_map(|network| config::Network::from_json(network_body(network))).collect()
+        definitions.flat_map(|network| config::Network::from_json(network.body())).collect()
     }
 
     /// The networks through which a port is published on all hosts. The managers know only one network of a shared port.
@@ -132,7 +132,7 @@ impl ClusterSync {
             return Ok(());
         }
         let definition = self.state.shared.network_definition(name);
-        let Some(mut body) = definition.map(network_body) else { return Ok(()) };
+        let Some(mut body) = definition.map(NetworkDefinition::body) else { return Ok(()) };
         Kind::Network.validate(&mut body)?;
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
@@ -263,15 +263,4 @@ pub(super) fn create_request(
         vni: spec.overlay.and_then(|overlay| overlay.vni).map(|vni| vni.to_u32()),
         settings: settings.to_string(),
     }
-}
-
-/// Converts a cluster network's definition to the JSON body of a `[[network]]` configuration table.
-pub(super) fn network_body(definition: &NetworkDefinition) -> Value {
-    let settings = serde_json::from_str(&definition.settings).ok().filter(Value::is_object);
-    let mut body = settings.unwrap_or_else(|| json!({}));
-    body["name"] = definition.name.clone().into();
-    body["driver"] = Driver::Overlay.to_string().into();
-    body["vni"] = definition.vni.into();
-    body["subnets"] = json!(definition.subnets);
-    body
 }

@@ -4,7 +4,6 @@ use config::Subnet;
 use ipnet::IpNet;
 use thiserror::Error;
 
-use super::networks::network_body;
 use super::state::SharedState;
 use crate::reconcile::LocalState;
 
@@ -34,7 +33,7 @@ impl SharedState {
         self.network_definition(name).ok_or(Unready::Pending)?;
         let definition =
             self.cluster_network(local.model(), name).ok_or(Unready::Differs("subnets"))?;
-        let cluster_spec = config::Network::from_json(network_body(definition));
+        let cluster_spec = config::Network::from_json(definition.body());
         if cluster_spec.is_ok_and(|spec| spec.is_encrypted() != network.spec.is_encrypted()) {
             return Err(Unready::Differs("encrypted"));
         }

@@ -274,6 +274,7 @@ impl RemoteServices {
             }
             [((_, vni), Ok(service))] => {
                 let service = to_local_spec(local.model(), service, &member.name, *vni)?;
+                let service = state.shared.permitted_service(member, service).ok()?;
                 let Some(service) = self.host_ports.localize(local.model(), service) else {
                     return (!self.applied.contains_key(name)).then_some(());
                 };
@@ -428,7 +429,7 @@ impl RemoteServices {
             resolution.add_candidate(local.model(), name, CLUSTER_OWNER, service);
         }
         for (host, advertised) in &self.advertised {
-            let Some(Member { name: host, .. }) = members.get(host) else { continue };
+            let Some(member @ Member { name: host, .. }) = members.get(host) else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
                 let reason = format!("the host has more than {MAX_SERVICES_PER_HOST} services");
                 resolution.exclusions.insert(describe_for_log("…", host), reason);
@@ -437,6 +438,7 @@ impl RemoteServices {
                 let localize = |service| to_local_spec(local.model(), service, host, *vni);
                 let service = service.as_ref().map(localize).map_err(String::clone).transpose();
                 let Some(service) = service else { continue };
+                let service = service.and_then(|spec| state.shared.permitted_service(member, spec));
                 resolution.add_candidate(local.model(), name, host, service);
             }
         }

@@ -23,7 +23,7 @@ pub(super) struct SwarmNode {
     /// The setting `host.swarm_setup`. If it is off, the advertised address is ignored.
     is_setup_enabled: bool,
     /// The cluster networks in which, according to the Docker plug-in, the swarm assigns the addresses.
-    swarm_networks: BTreeSet<String>,
+    pub(super) swarm_networks: BTreeSet<String>,
 }
 
 impl SwarmNode {
@@ -90,7 +90,7 @@ impl ClusterState {
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {
         if self.shared.cluster_network(model, &name).is_some() {
-            self.swarm.swarm_networks.insert(name);
+            self.local_model_changed |= self.swarm.swarm_networks.insert(name);
         }
     }
 

@@ -8,7 +8,6 @@ use client::objects::{
 };
 use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
-use serde_json::json;
 
 use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
 use super::error::{DriverError, Result};
@@ -17,7 +16,7 @@ use super::orphans::is_unattached;
 use super::reply::{CreatedEndpoint, CreatedInterface, JoinReply};
 use super::state::Entry;
 use super::swarm::Scope;
-use super::{ifname, options, swarm_api};
+use super::{ifname, options};
 use crate::publish;
 
 impl Driver {
@@ -71,12 +70,8 @@ impl Driver {
         for net in nets {
             self.release_reservation(&entry.name, net.addr()).await?;
         }
-        // Tell the daemon that the swarm assigns this network's addresses. An older daemon rejects this and reserves them in its cluster.
-        let body = json!({ "name": entry.name });
-        if self.scope == Scope::Swarm
-            && let Err(error) = swarm_api::put_swarm(self.api().await, "network", &body).await
-        {
-            tracing::debug!(%error, "cannot report a swarm network");
+        if self.scope == Scope::Swarm {
+            self.report_swarm_network(&entry.name).await;
         }
         let is_sole_user = entry.is_owned && self.state.docker_ids_using(&entry.name).is_empty();
         let error = match self.api().await.create_endpoint(spec).await {

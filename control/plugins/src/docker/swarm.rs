@@ -15,6 +15,7 @@ use super::message::{CreateNetwork, NetworkRequest};
 use super::options;
 use super::reply::AllocatedNetwork;
 use super::state::Entry;
+use super::swarm_api::put_swarm;
 
 /// The scope of the driver's networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,10 +60,20 @@ impl Driver {
             None => self.api().await.create_network(&requested.keys).await?,
         };
         self.state.write(&key, Some(Entry::owned(&name)))?;
+        self.report_swarm_network(&name).await;
         if let Some(vni) = network.vni {
             params.insert("vni".to_owned(), vni.to_string().into());
         }
         Ok(AllocatedNetwork { options: params })
+    }
+
+    /// Tells the daemon that the swarm owns a network and assigns its addresses. An older daemon rejects this, and reserves them in its
+    /// cluster.
+    pub(super) async fn report_swarm_network(&self, name: &str) {
+        let body = json!({ "name": name });
+        if let Err(error) = put_swarm(self.api().await, "network", &body).await {
+            tracing::debug!(%error, "cannot report a swarm network");
+        }
     }
 
     /// Handles `FreeNetwork`. The network is only marked for later removal, because other hosts may still have containers on it.

@@ -4,6 +4,7 @@ mod load_balancing;
 mod managers;
 mod membership;
 mod networks;
+mod permissions;
 mod upgrades;
 
 use api::show::cluster::View;

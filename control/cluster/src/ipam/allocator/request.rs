@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use config::Driver;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::limits::{
@@ -145,6 +147,19 @@ pub struct NetworkDefinition {
     pub subnets: Vec<IpNet>,
     /// The network's other settings, which the allocator passes on to hosts unchanged.
     pub settings: String,
+}
+
+impl NetworkDefinition {
+    /// The network as the JSON of a `[[network]]` table.
+    pub fn body(&self) -> Value {
+        let settings = serde_json::from_str(&self.settings).ok().filter(Value::is_object);
+        let mut body = settings.unwrap_or_else(|| json!({}));
+        body["name"] = self.name.clone().into();
+        body["driver"] = Driver::Overlay.to_string().into();
+        body["vni"] = self.vni.into();
+        body["subnets"] = json!(self.subnets);
+        body
+    }
 }
 
 /// Why the managers refused an allocation.

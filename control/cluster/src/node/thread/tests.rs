@@ -2,6 +2,7 @@
 
 mod flooding;
 mod moved;
+mod permissions;
 mod stored_state;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,187 @@
+//! A worker's rights, as each host enforces them. The managers check what enters their state
+//! ([`cluster::state::permissions`]). They never see the services in a host's own records, so every
+//! receiver checks those.
+
+use cluster::ipam::allocator::AllocRequest;
+use cluster::state::catalog::{CatalogChange, PERMISSIONS_VERSION};
+use cluster::state::members::Member;
+use cluster::state::permissions::Denial;
+use cluster::{HostId, Role};
+
+use super::state::SharedState;
+use crate::reconcile::LocalState;
+
+impl SharedState {
+    /// Checks a request of this host as the managers will. Outside a cluster there is nothing to check.
+    pub(crate) fn authorize(
+        &self,
+        local: &LocalState,
+        request: &AllocRequest,
+    ) -> Result<(), Denial> {
+        self.local_id(local).map_or(Ok(()), |host| self.view.authorize(host, request))
+    }
+
+    /// Checks that this host may remove the network `name`, if that is the cluster's.
+    pub(crate) fn authorize_network_removal(
+        &self,
+        local: &LocalState,
+        name: &str,
+    ) -> Result<(), Denial> {
+        if self.cluster_network(local.model(), name).is_none() {
+            return Ok(());
+        }
+        self.authorize(local, &AllocRequest::RemoveNetwork { name: name.to_owned() })
+    }
+
+    /// The part of a service in `owner`'s records that this host may apply, or why it may apply none.
+    ///
+    /// A worker's port with `mode = "swarm"` becomes an ordinary one, which a local program keeps.
+    pub(super) fn permitted_service(
+        &self,
+        owner: &Member,
+        mut service: config::Service,
+    ) -> Result<config::Service, String> {
+        if owner.role == Role::Manager {
+            return Ok(service);
+        }
+        if self.catalog.settings.managers_only && !has_only_host_ports(&service) {
+            return Err("its host is a worker, and the cluster has `managers_only`".to_owned());
+        }
+        for published in service.ports.iter_mut().filter_map(|port| port.published.as_mut()) {
+            published.is_swarm = false;
+        }
+        Ok(service)
+    }
+
+    /// On a manager, the requests that record in the catalog that these networks belong to the swarm.
+    pub(super) fn swarm_network_marks<'n>(
+        &self,
+        local: &LocalState,
+        networks: impl IntoIterator<Item = &'n String>,
+    ) -> Vec<AllocRequest> {
+        if !self.has_protocol(PERMISSIONS_VERSION) {
+            return Vec::new();
+        }
+        let unmarked =
+            networks.into_iter().filter(|name| !self.view.is_marked_as_swarm_network(name));
+        let marks = unmarked
+            .map(|name| CatalogChange::MarkSwarmNetwork { name: name.clone() }.to_request());
+        marks.filter(|mark| self.authorize(local, mark).is_ok()).collect()
+    }
+
+    fn local_id(&self, local: &LocalState) -> Option<HostId> {
+        let fingerprint = local.fingerprint();
+        let entry = self.view.members.iter().find(|(_, member)| member.fingerprint == fingerprint);
+        entry.map(|(host, _)| *host)
+    }
+}
+
+/// Whether a service has ports, all with `mode = "host"`, as that of a container's published ports has.
+pub(super) fn has_only_host_ports(service: &config::Service) -> bool {
+    let mut published = service.ports.iter().map(|port| port.published);
+    !service.ports.is_empty() && published.all(|port| port.is_some_and(|port| port.is_local))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::records::{self, Item};
+    use cluster::state::catalog::{CatalogEntry, ClusterSettings, SwarmObject};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::Kind;
+    use crate::cluster::defined_services::{parse_service, to_definition};
+    use crate::cluster::testing::{OVERLAY_TOML, network_definition};
+    use crate::testing::TestDaemon;
+
+    fn start_member() -> TestDaemon {
+        let mut node = TestDaemon::member_of(&[1, 2], OVERLAY_TOML);
+        node.set_networks(&[("far", 5000, "10.9.0.0/24")]);
+        node
+    }
+
+    fn service_body(name: &str, number: u8, mode: &str) -> Value {
+        let ports =
+            json!([{ "target": 80, "published": 47_600 + u16::from(number), "mode": mode }]);
+        json!({ "name": name, "network": "far", "vip": format!("10.9.0.{number}"), "ports": ports })
+    }
+
+    fn advertise(node: &mut TestDaemon, bodies: impl IntoIterator<Item = Value>) {
+        let to_record = |body| Item::Service(records::Service { vni: 5000, body });
+        node.set_records(2, bodies.into_iter().map(to_record));
+    }
+
+    fn set_role(node: &mut TestDaemon, role: Role) {
+        node.edit_view(|view| view.members.get_mut(&HostId(2)).unwrap().role = role);
+    }
+
+    fn service_names(node: &TestDaemon) -> Vec<String> {
+        node.model().services.values().map(|service| service.spec.name.clone()).collect()
+    }
+
+    #[test]
+    fn only_a_managers_records_publish_a_port_in_swarm_mode() {
+        let mut node = start_member();
+        let mode = |node: &TestDaemon| {
+            node.model().services["ssh"].spec.ports[0].published.unwrap().mode()
+        };
+        advertise(&mut node, [service_body("ssh", 22, "swarm")]);
+        assert_eq!(mode(&node), "ingress");
+        set_role(&mut node, Role::Manager);
+        assert_eq!(mode(&node), "swarm");
+        set_role(&mut node, Role::Worker);
+        assert_eq!(mode(&node), "ingress");
+    }
+
+    #[test]
+    fn with_managers_only_a_worker_advertises_only_its_containers_ports() {
+        let mut node = start_member();
+        let mut settings = ClusterSettings::default();
+        settings.managers_only = true;
+        node.edit_view(|view| {
+            view.networks.push(CatalogEntry::Settings(settings).to_pseudo_network())
+        });
+        advertise(&mut node, [service_body("a", 21, "host"), service_body("b", 22, "ingress")]);
+        assert_eq!(service_names(&node), ["a"]);
+        set_role(&mut node, Role::Manager);
+        assert_eq!(service_names(&node), ["a", "b"]);
+    }
+
+    #[test]
+    fn swarm_service_keeps_its_address_and_port_against_other_definitions() {
+        let mut node = start_member();
+        let define = |name, swarm| {
+            let body = service_body(name, 22, "ingress");
+            let mut service = to_definition(&parse_service(&body).unwrap(), &body);
+            service.swarm = swarm;
+            CatalogEntry::Service(service).to_pseudo_network()
+        };
+        let swarm = Some(SwarmObject::new("swarm".to_owned(), "s1".to_owned()));
+        node.edit_view(|view| view.networks.extend([define("a", None), define("z", swarm)]));
+        assert_eq!(service_names(&node), ["z"]);
+    }
+
+    #[test]
+    fn host_applies_no_network_update_that_changes_a_fixed_key() {
+        let mut node = start_member();
+        let update = |node: &mut TestDaemon, settings: Value| {
+            let mut network = network_definition(&("web", 5001, "10.8.0.0/24"));
+            network.settings = settings.to_string();
+            let revision = CatalogEntry::Network("web".to_owned(), 7).to_pseudo_network();
+            node.edit_view(|view| view.networks = vec![network, revision]);
+        };
+        let keys = |node: &TestDaemon| {
+            let spec = &node.model().networks["web"].spec;
+            (spec.overlay.unwrap().encrypted, spec.isolated)
+        };
+        update(&mut node, json!({ "encrypted": true }));
+        node.add(
+            Kind::Endpoint,
+            json!({ "name": "a", "network": "web", "kind": "memory", "address": "10.8.0.9/24" }),
+        );
+        update(&mut node, json!({ "encrypted": false, "isolated": true }));
+        assert_eq!(keys(&node), (true, false));
+        update(&mut node, json!({ "encrypted": true, "isolated": true }));
+        assert_eq!(keys(&node), (true, true));
+    }
+}
