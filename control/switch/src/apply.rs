@@ -29,6 +29,8 @@ impl Switch {
         let (removals, additions): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(Change::is_removal);
         self.apply_removals(&removals, next.model())?;
+        self.isolation.follow(&all_changes, next.model());
+        self.update_isolation();
         if affects_ports || all_changes.is_empty() {
             self.parents.apply(next.model(), &self.plane, &self.ports, false);
         }

@@ -47,6 +47,7 @@ impl Switch {
     pub fn settle_in(&mut self) -> Result<(), SwitchError> {
         self.ports.settle_in(&mut self.plane)?;
         self.parents.apply(self.inventory.model(), &self.plane, &self.ports, true);
+        self.update_isolation();
         self.plane.follow_ports(&mut self.ports, false)?;
         self.leave_shared_link(false)?;
         self.ports.open();

@@ -14,6 +14,7 @@
 //! | `multicast` | IGMP and MLD snooping |
 //! | [`host_network`], `host_routes` | routes, NAT and published ports in the host's kernel |
 //! | `parents` | Linux bridges, and ipvlan on parents |
+//! | [`isolation`] | keeps the frames of ports of kind `device` from the host's stack |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //! | `handoff` | state kept across a hot restart |
@@ -31,6 +32,7 @@ mod handoff;
 mod health;
 pub mod host_network;
 mod host_routes;
+pub mod isolation;
 mod multicast;
 mod next_hops;
 mod parents;
@@ -66,6 +68,7 @@ pub use conntrack_usage::recount_backends;
 pub use cores::worker_count;
 use duplicates::Duplicates;
 use host_network::HostNetwork;
+use isolation::{Exposure, Isolation};
 use parents::Parents;
 use peers::PeerTracker;
 use plane::reply_routes::ReplyRoutes;
@@ -89,6 +92,7 @@ pub struct Switch {
     pub host_network: HostNetwork,
     parents: Parents,
     reply_routes: ReplyRoutes,
+    isolation: Isolation,
     peers: PeerTracker,
     snooper: Snooper,
     health: BackendHealth,
@@ -140,6 +144,7 @@ impl Switch {
             conntrack_usage: ConntrackUsage::default(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
             parents: Parents::new(&alias_prefix, &config.host.state),
+            isolation: Isolation::new(&alias_prefix, &config.host.state),
             alias_prefix,
             cores,
             change_signal: Arc::default(),
@@ -184,6 +189,11 @@ impl Switch {
         &self.duplicates
     }
 
+    /// The names of the ports of kind `device` whose frames can reach the host's stack, and why.
+    pub fn exposed_ports(&self) -> impl Iterator<Item = (&str, &Exposure)> {
+        self.isolation.exposures()
+    }
+
     /// The path MTU prober; `None` without an underlay.
     pub fn prober(&self) -> Option<&Rc<Prober>> {
         self.peers.pmtu.prober()
@@ -198,6 +208,8 @@ impl Switch {
             self.ports.detach(&self.plane, port)?;
         }
         self.parents.apply(&Model::default(), &self.plane, &self.ports, false);
+        self.isolation.set_ports(&Model::default());
+        self.update_isolation();
         self.peers.next_hops.close();
         self.plane.conntrack.tables.discard();
         if let Err(error) = self.plane.backstage_mut().remove() {

@@ -1,9 +1,11 @@
 //! Periodic maintenance, and reconciliation with changes of devices and routes on the host.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
+use netdev::netlink::LinkEvents;
 use tokio::sync::Notify;
 
 use crate::underlay_link::{look_at, may_have_changed};
@@ -50,6 +52,7 @@ impl Switch {
         // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
         let events = self.ports.reconcile(&self.plane)?;
         let has_link_events = !events.is_empty();
+        self.reconcile_isolation(&events);
         let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
         self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
         if self.plane.mac_table.has_pending_flush() {
@@ -71,5 +74,19 @@ impl Switch {
         self.peers.update_underlay(&mut self.plane, &mut self.ports, model)?;
         self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))?;
         Ok(is_outdated)
+    }
+
+    /// Applies a change of the ports of kind `device` to the kernel.
+    pub(crate) fn update_isolation(&mut self) {
+        if self.isolation.is_outdated() {
+            self.reconcile_isolation(&LinkEvents::Of(BTreeSet::new()));
+        }
+    }
+
+    fn reconcile_isolation(&mut self, events: &LinkEvents) {
+        // A hot restart can still fail, and an old process of a released version would never remove the filters.
+        if !self.plane.is_heir() {
+            self.isolation.reconcile(events, self.host_network.settings.firewall);
+        }
     }
 }

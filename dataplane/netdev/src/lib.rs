@@ -22,6 +22,7 @@ pub mod bpf;
 pub mod ethtool;
 pub mod icmp;
 pub mod ipvlan;
+pub mod isolate;
 pub mod macvlan;
 pub mod netlink;
 pub mod netns;

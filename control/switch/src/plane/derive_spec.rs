@@ -30,27 +30,30 @@ pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
         return None;
     };
     let alias = device_alias(instance, endpoint);
-    Some(DeviceLocation { netns: path(netns), name: name.clone(), alias })
+    Some(DeviceLocation { netns: netns_path(netns), name: name.clone(), alias })
 }
 
 pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Network) -> PortSpec {
     let config_for = |name: &str| device_config(instance, name, endpoint, network);
     match &endpoint.spec.device {
         config::Device::Tap { netns, name } => {
-            PortSpec::Tap(TapDevice { netns: path(netns), config: config_for(name) })
+            PortSpec::Tap(TapDevice { netns: netns_path(netns), config: config_for(name) })
         }
-        config::Device::Veth { netns, name, io } => {
-            PortSpec::Veth(VethDevice { netns: path(netns), config: config_for(name), io: *io })
-        }
+        config::Device::Veth { netns, name, io } => PortSpec::Veth(VethDevice {
+            netns: netns_path(netns),
+            config: config_for(name),
+            io: *io,
+        }),
         config::Device::Existing { netns, name, io } => {
-            let (netns, name, mtu) = (netns.as_ref().map(path), name.clone(), network.spec.mtu);
+            let (netns, name, mtu) =
+                (netns.as_ref().map(netns_path), name.clone(), network.spec.mtu);
             PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu })
         }
         config::Device::Handover { name, netns, io } => {
             // The container engine configures addresses and routes; `reply_routes` adds the source routes afterwards.
             let (addresses, gateways, source_routes) = Default::default();
             let config = DeviceConfig { addresses, gateways, source_routes, ..config_for(name) };
-            let target_netns = netns.as_ref().map(path);
+            let target_netns = netns.as_ref().map(netns_path);
             PortSpec::Engine(EngineDevice { target_netns, config, veth_io: *io })
         }
         config::Device::Memory | config::Device::Pcap => PortSpec::Memory,
@@ -171,7 +174,7 @@ fn device_config(
     }
 }
 
-pub(super) fn path(netns: &config::Netns) -> PathBuf {
+pub(crate) fn netns_path(netns: &config::Netns) -> PathBuf {
     match netns {
         config::Netns::Name(name) => PathBuf::from(name),
         config::Netns::Path(path) => path.clone(),

@@ -77,8 +77,8 @@ use protocols::dns::DnsServer;
 use protocols::host_stack::Host;
 
 pub use conntrack_tables::conntrack_tables;
-pub(crate) use derive_spec::can_offload;
 pub use derive_spec::site;
+pub(crate) use derive_spec::{can_offload, netns_path};
 pub use device::DeviceError;
 pub use engine_device::remove_forgotten;
 pub use error::PlaneError;

@@ -11,7 +11,7 @@ use model::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 
-use super::derive_spec::{device_alias, path, source_routes};
+use super::derive_spec::{device_alias, netns_path, source_routes};
 use super::device::{DeviceError, open_netlink};
 
 /// The endpoints that have or need source routes, by name.
@@ -59,7 +59,7 @@ impl ReplyRoutes {
                 continue;
             };
             let alias = device_alias(instance, endpoint);
-            match add_routes(path(netns), &alias, &source_routes(endpoint, network)) {
+            match add_routes(netns_path(netns), &alias, &source_routes(endpoint, network)) {
                 Ok(Some(device)) => _ = self.installed.insert(name, device),
                 Ok(None) => _ = self.pending.insert(name),
                 Err(error) => tracing::warn!(endpoint = name, %error,

@@ -26,9 +26,30 @@ impl Netlink {
 
     /// The addresses of all devices, each with its device index.
     pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
+        Ok(self.dump_addresses()?.into_iter().filter_map(parse_address).collect())
+    }
+
+    /// The addresses that an administrator or DHCP has assigned, each with its device index: all but link-local ones and those of SLAAC.
+    pub fn configured_addresses(&mut self) -> Result<Vec<(u32, IpAddr)>, Error> {
+        let if_configured = |message: RouteNetlinkMessage| {
+            let RouteNetlinkMessage::NewAddress(new) = &message else { return None };
+            let is_permanent = new.header.flags.contains(AddressHeaderFlags::Permanent);
+            let (index, (address, prefix_len)) = parse_address(message)?;
+            let is_automatic = match address {
+                IpAddr::V4(address) => address.is_link_local(),
+                // An address from DHCPv6 expires too, but has the length 128.
+                IpAddr::V6(address) => {
+                    address.is_unicast_link_local() || !is_permanent && prefix_len == 64
+                }
+            };
+            (!is_automatic).then_some((index, address))
+        };
+        Ok(self.dump_addresses()?.into_iter().filter_map(if_configured).collect())
+    }
+
+    fn dump_addresses(&mut self) -> Result<Vec<RouteNetlinkMessage>, Error> {
         let context = Context { operation: "list the addresses of", device: "all devices" };
-        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        Ok(self.dump(context, &request)?.into_iter().filter_map(parse_address).collect())
+        self.dump(context, &RouteNetlinkMessage::GetAddress(AddressMessage::default()))
     }
 
     /// Adds an address to a device, unless it is already there. An IPv6 address is usable at once: duplicate address detection (RFC 4862,
