@@ -27,6 +27,9 @@ pub struct DoctorInput {
     /// The services and swarm tasks that heddle cannot serve.
     #[serde(default)]
     pub unserved: Vec<Check>,
+    /// Warnings about ports whose frames reach the host, and about an underlay that is not on the swarm's data path.
+    #[serde(default)]
+    pub device_warnings: Vec<Check>,
 }
 
 /// The body of the response to `POST /v1/doctor`.
@@ -43,12 +46,13 @@ impl Api {
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let mut unserved = self.swarm_problems.borrow().clone();
         unserved.extend(self.daemon.borrow().ignored_services().map(check_ignored_service));
+        let device_warnings = device_warnings(&self.daemon.borrow());
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
         let _guard = self.health_check_lock.lock().await;
         let port_conflict_scan = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
-            DoctorInput { setup, spoofing, unserved }
+            DoctorInput { setup, spoofing, unserved, device_warnings }
         });
         port_conflict_scan.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }
@@ -72,6 +76,16 @@ fn check_ignored_service((service, cause): (&str, &str)) -> Check {
         format!("ignored on this host: {cause}"),
         "change or remove this service, or the object that the cause names",
     )
+}
+
+fn device_warnings(daemon: &Daemon) -> Vec<Check> {
+    let exposed_ports = daemon.switch().exposed_ports();
+    let ports = exposed_ports
+        .map(|(port, exposure)| Check::new("isolation", port).warn(exposure, exposure.advice()));
+    let underlay = daemon.underlay_override();
+    let underlay =
+        underlay.map(|found| Check::new("swarm", "data path").warn(found.problem, found.fix));
+    ports.chain(underlay).collect()
 }
 
 fn daemon_setup(daemon: &Daemon) -> Setup {

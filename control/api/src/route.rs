@@ -178,7 +178,11 @@ impl<'a> Target<'a> {
             ("cluster", Some(action)) => Self::Cluster(action),
             (
                 "swarm",
-                None | Some("services" | "tasks" | "nodes" | "address" | "network" | "problems"),
+                None
+                | Some(
+                    "services" | "tasks" | "nodes" | "address" | "data-path" | "managers"
+                    | "network" | "problems",
+                ),
             ) => Self::Swarm(name),
             (_, Some(_)) => return None,
             ("service-names", _) => Self::ServiceNames,

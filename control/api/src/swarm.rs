@@ -1,7 +1,7 @@
 //! `/v1/swarm`: receives Docker swarm state (services, tasks, nodes, addresses) from heddle's Docker integration.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use cluster::ipam::allocator::AllocError;
 use cluster::state::catalog::{CatalogChange, SwarmObject};
@@ -37,6 +37,22 @@ pub(crate) struct Binding {
 pub(crate) struct Address {
     /// Null unless this host is behind NAT.
     address: Option<IpAddr>,
+}
+
+/// The body of `data-path`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct DataPath {
+    /// The address at which other nodes send overlay traffic to this host; null outside a swarm.
+    address: Option<IpAddr>,
+    /// The local address of the swarm node, which receives that traffic behind NAT.
+    bound: Option<IpAddr>,
+}
+
+/// The body of `managers`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Managers {
+    /// The cluster addresses of the swarm's managers.
+    addresses: Vec<SocketAddr>,
 }
 
 /// The body of `network`.
@@ -119,6 +135,16 @@ impl Api {
                 self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
                     ApiResponse::internal(format!("cannot store the swarm's address: {error}"))
                 })?;
+            }
+            (&Method::PUT, Some("data-path")) => {
+                let DataPath { address, bound } = body::parse(body)?;
+                self.daemon.borrow_mut().set_swarm_data_path(address, bound).map_err(|error| {
+                    ApiResponse::internal(format!("cannot use the swarm's data path: {error}"))
+                })?;
+            }
+            (&Method::PUT, Some("managers")) => {
+                let Managers { addresses } = body::parse(body)?;
+                self.daemon.borrow_mut().set_swarm_managers(addresses);
             }
             _ => return Err(ApiResponse::method_not_allowed(method)),
         }

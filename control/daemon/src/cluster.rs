@@ -83,7 +83,7 @@ impl ClusterSync {
         let view = stored.map(|stored| inherited.unwrap_or(stored)).unwrap_or_default();
         let topology =
             Topology { applied_peers: peer_specs(&view, fingerprint), ..Topology::default() };
-        let (state, events) = (ClusterState::new(thread, view, host), Some(events));
+        let (state, events) = (ClusterState::new(thread, view), Some(events));
         let (services, allocations, record_cache, idle_networks) = Default::default();
         Ok(Self { state, events, topology, services, allocations, record_cache, idle_networks })
     }

@@ -65,7 +65,18 @@ impl Daemon {
     /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
     /// It fails when a worker is gone or stuck.
     pub fn look_after(&mut self) -> Result<(), SwitchError> {
-        self.local.reconcile_devices(&mut self.cluster.state)
+        self.local.reconcile_devices(&mut self.cluster.state)?;
+        let found = self.underlay_override();
+        if let Some(new) = found.as_ref().filter(|_| found != self.logged_override) {
+            tracing::warn!("{}: {}", new.problem, new.fix);
+        }
+        self.logged_override = found;
+        Ok(())
+    }
+
+    /// The lines of the configuration file that keep the underlay off the swarm's data path, if any.
+    pub fn underlay_override(&self) -> Option<crate::UnderlayOverride> {
+        self.local.underlay_override(&self.config_path)
     }
 
     /// A channel that is signalled when any plugin data table may have changed.
@@ -358,7 +369,29 @@ impl Daemon {
 
     /// Sets this host's public (NAT) address, as Docker swarm advertises it. It is the default of `underlay.advertise`.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
-        self.cluster.state.set_swarm_address(&mut self.local, address)
+        self.local.swarm_addresses.set_nat_address(address)?;
+        self.follow_swarm_addresses()
+    }
+
+    /// Sets the `address` at which Docker swarm sends overlay traffic to this host, or `None` outside a swarm. The underlay moves there,
+    /// unless the configuration names its device or address. Behind NAT, it moves to the address that the swarm node has `bound`.
+    pub fn set_swarm_data_path(
+        &mut self,
+        address: Option<IpAddr>,
+        bound: Option<IpAddr>,
+    ) -> io::Result<()> {
+        self.local.swarm_addresses.set_data_path(address, bound)?;
+        self.follow_swarm_addresses()
+    }
+
+    /// Sets the cluster addresses of the swarm's managers, which are tried while no known manager answers.
+    pub fn set_swarm_managers(&mut self, addresses: Vec<std::net::SocketAddr>) {
+        self.cluster.state.set_swarm_managers(addresses);
+    }
+
+    fn follow_swarm_addresses(&mut self) -> io::Result<()> {
+        let result = self.local.follow_underlay(&mut self.cluster.state);
+        result.map_err(|error| io::Error::other(error.to_string()))
     }
 
     /// Records that Docker swarm assigns the addresses in a network. A manager also records in the cluster that the network belongs to

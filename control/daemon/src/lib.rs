@@ -17,6 +17,7 @@
 //! | `reconcile` | `LocalState`: the configuration, run-time objects, store and switch; plans, stores and applies changes |
 //! | `cluster` | `ClusterSync`: other hosts' peers, endpoints and services; this host's records and allocations |
 //! | [`hot_restart`], `handoff` | `heddle upgrade`: the protocol, and the state that it passes on |
+//! | `data_path` | `SwarmAddresses`: a Docker swarm's addresses for this host, from which the underlay follows |
 //! | `keys` | `KeyExchange`: the handle of the key exchange thread |
 //! | `path_probes` | `PathProbes`: probes the paths to peers for `heddle doctor` |
 //! | `start`, [`reload`], `shutdown` | the life cycle |
@@ -29,6 +30,7 @@
 mod backends;
 mod change;
 mod cluster;
+mod data_path;
 mod error;
 mod facade;
 pub mod graceful;
@@ -54,6 +56,7 @@ pub use cluster::catalog::CLUSTER_OWNER;
 pub use cluster::readiness::Unready;
 pub use cluster::swarm::{SwarmChanges, SwarmDefinitions, SwarmServices, SwarmStatus};
 pub use cluster::tasks::SwarmTask;
+pub use data_path::UnderlayOverride;
 pub use error::Error;
 pub use kind::Kind;
 pub use reload::Reloaded;
@@ -66,6 +69,8 @@ pub struct Daemon {
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
     path_probes: path_probes::PathProbes,
+    /// The last result of [`Daemon::underlay_override`], which has been logged.
+    logged_override: Option<UnderlayOverride>,
     /// Whether a new process has taken over in a hot restart, after which this process must make no changes.
     has_handed_over: bool,
 }

@@ -8,9 +8,9 @@ mod closing;
 mod objects;
 pub(crate) mod records;
 mod restore;
+mod underlay;
 
 use std::collections::{BTreeMap, HashSet};
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -25,6 +25,7 @@ use switch::compile::NextServices;
 use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
 
+use crate::data_path::SwarmAddresses;
 use crate::keys::KeyExchange;
 use crate::shutdown::{ShutdownMode, ShutdownSignal};
 use crate::{Error, Kind};
@@ -37,9 +38,6 @@ pub(crate) type ObjectMap = Map<(Kind, String), Stored>;
 pub(crate) trait ClusterHooks {
     /// The VNI and subnets of each cluster network, by name.
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])>;
-
-    /// The address to use if `underlay.advertise` is not configured.
-    fn advertised_address(&self) -> Option<IpAddr>;
 
     /// Restricts address allocation to this host's blocks.
     fn assign_address_blocks(&mut self, inventory: &mut Inventory);
@@ -63,6 +61,7 @@ pub(crate) struct LocalState {
     routings: Routings,
     /// The `[host]` settings as loaded at startup; a reload does not change them.
     host: Host,
+    pub(crate) swarm_addresses: SwarmAddresses,
     store: Store,
     objects: ObjectMap,
     /// An index of all applied objects, which checks a change for duplicates.
@@ -117,20 +116,23 @@ impl LocalState {
         self.keys.update(&self.config, &self.switch);
     }
 
-    /// Reconciles devices, and replans if the underlay's address or MTU has changed. If the address disappears, the old one stays in use
-    /// until a new one appears. A network's MTU is never lowered.
+    /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the address disappears, the old one stays
+    /// in use until a new one appears.
     pub(crate) fn reconcile_devices(
         &mut self,
         cluster: &mut impl ClusterHooks,
     ) -> Result<(), SwitchError> {
-        if self.switch.look_after()? {
-            match self.replan(cluster) {
-                Err(Error::Switch(error)) => return Err(error),
-                Err(error) => {
-                    tracing::error!(%error, "cannot apply a change of the underlay device")
-                }
-                Ok(()) => {}
-            }
+        let result = if self.switch.look_after()? {
+            self.replan(cluster)
+        } else if self.may_underlay_move() {
+            self.follow_underlay(cluster)
+        } else {
+            Ok(())
+        };
+        match result {
+            Err(Error::Switch(error)) => return Err(error),
+            Err(error) => tracing::error!(%error, "cannot apply a change of the underlay device"),
+            Ok(()) => {}
         }
         Ok(())
     }

@@ -84,6 +84,13 @@ impl Daemon {
         local.switch.forget_vectors();
         local.switch.keep_out(&inherited.failing).map_err(Error::Switch)?;
         let (config_path, path_probes) = (path.to_owned(), Default::default());
-        Ok(Self { config_path, local, cluster, path_probes, has_handed_over: false })
+        Ok(Self {
+            config_path,
+            local,
+            cluster,
+            path_probes,
+            logged_override: None,
+            has_handed_over: false,
+        })
     }
 }

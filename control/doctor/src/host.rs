@@ -9,6 +9,13 @@ use crate::{Check, Daemon, Device, Setup};
 
 pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
     let check_device = |Device { name, kind, io, problem }: &Device| {
+        if name.is_empty() {
+            return Check::new("device", kind).problem(
+                !setup.peers.is_empty(),
+                "none, because the host has no default route, so overlays reach no other host",
+                "add a default route, or set `device` in [underlay]",
+            );
+        }
         let (check, is_used) = (Check::new("device", name), !setup.is_assumed);
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
         let fix = "correct the device, or its settings in the configuration";

@@ -13,6 +13,7 @@ use netdev::netns::Netns;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
+use switch::underlay_choice::choose;
 use switch::underlay_link::look_at;
 
 use crate::ports::{self, Port};
@@ -300,6 +301,8 @@ pub fn assumed_config() -> Config {
 /// Plans `config` as a first start on this host would, without opening the state store. Returns all
 /// errors that would keep the daemon from starting.
 pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
+    let underlay = config.underlay.as_ref().map(|underlay| choose(underlay, None, None));
+    let config = &Config { underlay, ..config.clone() };
     let (mut desired, mut skipped) = Desired::new(config, &[]);
     desired.lead_out(&config.outside, &mut skipped);
     desired.leave_out(base::host_listeners::ports());

@@ -141,7 +141,8 @@ fn write_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool)
 fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::Result {
     let Some(underlay) = &model.underlay else { return Ok(()) };
     let spec = &underlay.spec;
-    write!(f, "\nunderlay {}, ", spec.device)?;
+    let automatic = "on the device of the swarm's data path or the default route";
+    write!(f, "\nunderlay {}, ", spec.named_device().unwrap_or(automatic))?;
     match underlay.address {
         address if address.is_unspecified() => write!(f, "with the device's address, ")?,
         address => write!(f, "address {address}, ")?,

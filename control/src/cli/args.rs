@@ -49,10 +49,11 @@ pub(super) enum Command {
     },
     /// Configure this host with defaults, and restart the daemon with systemd.
     ///
-    /// The underlay is the device of the default route. heddle serves Docker Engine, installs its
-    /// plug-in for swarm mode, avoids the swarm's ports, and forms its cluster from the swarm's nodes.
-    /// There is a bridge network `default`. A file with settings of its own is not changed.
-    Setup(super::setup_pods::PodNetwork),
+    /// The underlay follows the swarm's data path, or else the default route. heddle serves Docker
+    /// Engine, installs its plug-in for swarm mode, avoids the swarm's ports, and forms its cluster
+    /// from the swarm's nodes. There is a bridge network `default`. A file with settings of its own
+    /// is not changed.
+    Setup(super::setup::Options),
     /// Validate a configuration file and print a summary of it.
     ///
     /// Each error is reported with its line, the value found and the value expected.

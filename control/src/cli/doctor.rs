@@ -85,13 +85,14 @@ fn query_daemon(
     checks: &mut Vec<Check>,
 ) -> Result<Option<(Setup, Daemon)>, client::Error> {
     let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
-    let DoctorInput { setup, spoofing, unserved, .. } =
+    let DoctorInput { setup, spoofing, unserved, device_warnings, .. } =
         serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
     if setup.netns != Setup::current_netns() {
         checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));
         return Ok(None);
     }
     checks.push(check.ok("running; its objects are checked in place of the file"));
+    checks.extend(device_warnings);
     checks.extend(spoofing.iter().map(SpoofingEndpoint::check));
     checks.extend(unserved);
     checks.extend(check_node(fetch_node(&client)));

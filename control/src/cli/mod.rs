@@ -100,7 +100,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             let config = config.map_or_else(setup::default_config_path, Ok)?;
             Ok(crate::run::run(&config, take_over)?)
         }
-        Command::Setup(pods) => setup::run(&pods),
+        Command::Setup(options) => setup::run(&options),
         Command::Check { config } => print(check::check(&config)?),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),

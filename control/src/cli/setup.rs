@@ -1,7 +1,6 @@
 //! The default configuration: `heddle setup` writes it to the configuration file, and `heddle run` uses it
 //! if there is none.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +9,6 @@ use std::{fs, io};
 use base::files::write_private;
 use config::{Config, Host, Outside};
 use ipnet::IpNet;
-use netdev::netlink::Netlink;
 use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
@@ -20,16 +18,22 @@ use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
 const GENERATED_CONFIG_FILE: &str = "default.toml";
-/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default route.
-const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
-    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
-];
+/// The `[underlay]` table of the default configuration. It names no device, so that the underlay follows the swarm.
+const UNDERLAY_TOML: &str = "\n[underlay]\nvxlan_port = 4790\n";
 /// This directory exists only if systemd is the init system (sd_booted(3)).
 const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    /// Use this device for traffic between hosts, whatever the swarm or the default route uses.
+    #[arg(long, value_name = "DEVICE")]
+    underlay: Option<String>,
+    #[command(flatten)]
+    pods: PodNetwork,
+}
 
 /// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is generated and kept, so that
 /// the default network's subnet stays the same. An `[underlay]` table is added later if the file lacks one.
@@ -41,7 +45,7 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     let path = state_dir.join(GENERATED_CONFIG_FILE);
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
-        Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_toml()?),
+        Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + UNDERLAY_TOML),
         None => Some(generate_config(&[])?),
     };
     if let Some(text) = text {
@@ -53,11 +57,11 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
-    let config = write_config(pods)?;
-    pods.install()?;
+pub(super) fn run(options: &Options) -> Result<(), Failure> {
+    let config = write_config(options)?;
+    options.pods.install()?;
     if config.underlay.is_none() {
-        print("this host has no default route: for overlays, add [underlay] with a `device`")?;
+        print(format!("for overlays, add this to {CONFIG_PATH}:\n{UNDERLAY_TOML}"))?;
     }
     super::setup_podman::run()?;
     if !Path::new(SYSTEMD_DIRECTORY).exists() {
@@ -73,8 +77,8 @@ pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
-/// Writes the default configuration if the file is missing or empty, and adds the pod network to a file that `heddle setup` wrote.
-fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
+/// Writes the default configuration if the file is missing or empty, and adds what the options ask for to a file that `heddle setup` wrote.
+fn write_config(Options { underlay, pods }: &Options) -> Result<Config, Failure> {
     let path = Path::new(CONFIG_PATH);
     let old_config = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
     let text = if old_config == Config::default() {
@@ -90,12 +94,16 @@ fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
                 "{CONFIG_PATH} has settings of its own; add what it lacks of these:\n\n{text}"
             );
             return Err(Failure::failed(message));
-        } else if pod_network_toml.is_empty() {
+        } else if pod_network_toml.is_empty() && underlay.is_none() {
             return Ok(old_config);
         }
         fs::read_to_string(path).map_err(file_error(path))?
     };
     let text = format!("{text}{}", pods.toml_to_add(&Config::parse(&text, CONFIG_PATH)?)?);
+    let text = match underlay {
+        Some(device) => name_underlay(text, device)?,
+        None => text,
+    };
     let config = Config::parse(&text, CONFIG_PATH)?;
     path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
     fs::write(path, &text).map_err(file_error(path))?;
@@ -131,23 +139,24 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          swarm_setup = true\n\n\
          [cluster]\n\
          port = 7950\n\
-         {network_toml}{}",
-        underlay_toml()?
+         {network_toml}{UNDERLAY_TOML}"
     ))
 }
 
-/// The `[underlay]` table for the device of the default route; empty without one.
-fn underlay_toml() -> Result<String, Failure> {
-    let mut netlink = Netlink::open().map_err(Failure::from_error)?;
-    for address in DEFAULT_ROUTE_PROBES {
-        let route = netlink.route(address, None).map_err(Failure::from_error)?.unwrap_or_default();
-        let Some(hop) = route.hops.first() else { continue };
-        if let Some(link) = netlink.link_at(hop.device).map_err(Failure::from_error)? {
-            let name = serde_json::Value::from(link.name);
-            return Ok(format!("\n[underlay]\ndevice     = {name}\nvxlan_port = 4790\n"));
+/// Adds the underlay's `device` to the text of a configuration file, unless that names it already.
+fn name_underlay(text: String, device: &str) -> Result<String, Failure> {
+    const HEADER: &str = "\n[underlay]\n";
+    let line = format!("device     = {}", serde_json::Value::from(device));
+    let text = match Config::parse(&text, CONFIG_PATH)?.underlay {
+        Some(underlay) if underlay.device == device => return Ok(text),
+        Some(underlay) if underlay.named_device().is_none() && text.contains(HEADER) => text,
+        Some(_) => {
+            let message = format!("{CONFIG_PATH} has another [underlay]; set {line} there");
+            return Err(Failure::wrong(message));
         }
-    }
-    Ok(String::new())
+        None => text + UNDERLAY_TOML,
+    };
+    Ok(text.replacen(HEADER, &format!("{HEADER}{line}\n"), 1))
 }
 
 /// The first candidate subnet that overlaps no route. The candidates avoid the start of 10.0.0.0/8, where swarms and clusters allocate, and

@@ -7,6 +7,8 @@ use std::path::Path;
 use config::{Config, Workers};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
+use crate::underlay_choice::choose;
+
 /// The minimum CPU count at which workers are pinned. With fewer CPUs, containers would have to compete with a pinned worker for its CPU.
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
@@ -25,7 +27,8 @@ pub(crate) fn choose_cpus(config: &Config) -> Vec<Option<usize>> {
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let allowed_cpus = sched_getaffinity(None)
         .map_or(Vec::new(), |set| (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect());
-    let underlay = config.underlay.iter().map(|underlay| &*underlay.device);
+    let underlay = config.underlay.as_ref().map(|underlay| choose(underlay, None, None));
+    let underlay = underlay.iter().filter_map(config::Underlay::named_device);
     let parents = config.networks.iter().filter_map(|network| network.parent.as_ref());
     let mut devices = underlay.chain(parents.map(|parent| &*parent.device));
     let sysfs = Path::new("/sys");

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `apply` | applies a plan |
 //! | `reconcile`, `underlay_link` | periodic maintenance, and changes of the host's devices |
+//! | [`underlay_choice`] | the underlay's device, if the configuration names none |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
@@ -44,6 +45,7 @@ pub mod sa;
 mod service_removal;
 mod shared_ports;
 pub mod spoofing;
+pub mod underlay_choice;
 pub mod underlay_link;
 
 pub use error::SwitchError;
@@ -93,6 +95,7 @@ pub struct Switch {
     parents: Parents,
     reply_routes: ReplyRoutes,
     isolation: Isolation,
+    path_watcher: underlay_choice::Watcher,
     peers: PeerTracker,
     snooper: Snooper,
     health: BackendHealth,
@@ -145,6 +148,7 @@ impl Switch {
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
             parents: Parents::new(&alias_prefix, &config.host.state),
             isolation: Isolation::new(&alias_prefix, &config.host.state),
+            path_watcher: underlay_choice::Watcher::default(),
             alias_prefix,
             cores,
             change_signal: Arc::default(),

@@ -52,6 +52,7 @@ impl Switch {
         // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
         let events = self.ports.reconcile(&self.plane)?;
         let has_link_events = !events.is_empty();
+        self.path_watcher.has_link_events |= has_link_events;
         self.reconcile_isolation(&events);
         let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
         self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
@@ -74,6 +75,11 @@ impl Switch {
         self.peers.update_underlay(&mut self.plane, &mut self.ports, model)?;
         self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))?;
         Ok(is_outdated)
+    }
+
+    /// Whether the host's addresses or its default route have changed since the last call that returned true.
+    pub fn have_paths_changed(&mut self) -> bool {
+        self.path_watcher.has_changed()
     }
 
     /// Applies a change of the ports of kind `device` to the kernel.

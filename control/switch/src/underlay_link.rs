@@ -10,6 +10,9 @@ use netdev::netlink::{self, Netlink};
 /// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
 /// the port waits for the device.
 pub fn look_at(device: &str) -> Link {
+    if device.is_empty() {
+        return Link::unseen();
+    }
     let query_link = || -> Result<Option<Link>, netlink::Error> {
         let mut netlink = Netlink::open()?;
         let Some(link) = netlink.link(device)? else { return Ok(None) };

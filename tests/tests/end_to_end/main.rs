@@ -92,6 +92,7 @@ mod trace;
 mod trunks;
 mod tutorial;
 mod udp;
+mod underlay_choice;
 mod underlay_devices;
 mod underlay_follows;
 mod underlay_xdp;

@@ -17,7 +17,9 @@ use crate::response::NDJSON_TYPE;
 use crate::route::{KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
-use crate::swarm::{Address, Binding, Problems, SubmitResult, SwarmNetwork, Tasks};
+use crate::swarm::{
+    Address, Binding, DataPath, Managers, Problems, SubmitResult, SwarmNetwork, Tasks,
+};
 use crate::upgrade::Upgrade;
 
 pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
@@ -163,6 +165,10 @@ fn swarm_routes() -> Vec<Operation> {
             .body(request::<SwarmNetwork>()),
         put("nodes", "Record a member's swarm node. Requires root.").body(request::<Binding>()),
         put("address", "Set the address that the swarm advertises.").body(request::<Address>()),
+        put("data-path", "Set the swarm's data path, which the underlay follows.")
+            .body(request::<DataPath>()),
+        put("managers", "Set further addresses at which to look for the cluster's managers.")
+            .body(request::<Managers>()),
     ]
 }
 

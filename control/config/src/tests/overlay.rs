@@ -102,7 +102,8 @@ fn invalid_underlay_and_overlay_values_are_rejected() {
     reject_web("unknown_neighbor = \"ask\"", 20, "unknown_neighbor", Kind::BadValue);
     reject_web("mtu = 67", 7, "mtu", Kind::BadValue);
     reject_web("encrypted = \"yes\"", 13, "encrypted", Kind::WrongType);
-    assert_rejected("[underlay]\nmtu = 1500", 1, 1, "underlay.device", Kind::MissingKey);
+    assert_eq!(parse("[underlay]\nmtu = 1500").unwrap().underlay.unwrap().named_device(), None);
+    assert_rejected("[underlay]\ndevice = \"\"", 2, 10, "underlay.device", Kind::BadValue);
     let peer_toml = "[[peer]]\nname = \"d\"\naddress = \"192.0.2.14\"\nfingerprint = \"sha256:00\"";
     assert_rejected(&overlay_with(peer_toml), 29, 15, "peer[2].fingerprint", Kind::BadValue);
 }

@@ -14,7 +14,7 @@ use crate::document::{Fields, Key, keys, keywords, list};
 /// The device and IP network that carry overlay traffic between hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
-    /// The name of the device.
+    /// The name of the device; empty if heddle chooses it. See [`Underlay::named_device`].
     pub device: String,
     /// This host's underlay address; `None` uses the device's.
     pub address: Option<IpAddr>,
@@ -57,9 +57,10 @@ keys! {
     pub(crate) const UNDERLAY: "[underlay]";
     struct UnderlayKeys for underlay: Underlay;
 
-    /// Device that reaches the other hosts. It cannot also be a port. It can be a network's
-    /// [parent](vlans.md), unless that network sets io = "af_xdp".
-    device: String = DEVICE_NAME, required: "the device that reaches the peers";
+    /// Device that reaches the other hosts. By default [heddle chooses it](overlays.md#the-underlays-device).
+    /// It cannot also be a port. It can be a network's [parent](vlans.md), unless that network sets
+    /// io = "af_xdp".
+    device: String = DEVICE_NAME;
     /// This host's underlay address. Defaults to the device's first address of the peers' IP
     /// version. A second address in a list must be of the other IP version and is used for published
     /// ports.
@@ -89,6 +90,11 @@ keys! {
 const VXLAN_PORT: u16 = 4789;
 
 impl Underlay {
+    /// The name of the device. `None` leaves the choice to heddle: the device of the swarm's data path, or else of the default route.
+    pub fn named_device(&self) -> Option<&str> {
+        Some(&*self.device).filter(|name| !name.is_empty())
+    }
+
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let device = fields.explicit(UnderlayKeys::device);
         let [address, other] = read_dual_stack_addresses(fields, UnderlayKeys::address);

@@ -1,14 +1,13 @@
 //! This host's knowledge of its cluster, and the records that it publishes there. It implements [`ClusterHooks`] for the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::ipam_client::local_pool::PendingReleases;
 use cluster::raft::view::View;
 use cluster::{NodeInfo, Thread};
-use config::Host;
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use model::{Change, Inventory, Model};
@@ -68,7 +67,7 @@ impl WarnOnce {
 }
 
 impl ClusterState {
-    pub(super) fn new(thread: Thread, view: View, host: &Host) -> Self {
+    pub(super) fn new(thread: Thread, view: View) -> Self {
         let mut catalog = Catalog::default();
         catalog.update(&view);
         Self {
@@ -77,7 +76,7 @@ impl ClusterState {
             probes: ConvergenceProbes::default(),
             rejected_datagrams: 0,
             shared: SharedState { view, catalog },
-            swarm: SwarmNode::load(host),
+            swarm: SwarmNode::default(),
             tunnels: TunnelMonitor::default(),
             published: None,
             releases: PendingReleases::default(),
@@ -94,7 +93,8 @@ impl ClusterState {
         if !self.shared.view.members.is_empty()
             && let Some(info) = node_info(local)
         {
-            self.thread.introduce(info, local.config().cluster.join.clone());
+            let seeds = [&local.config().cluster.join[..], &self.swarm.manager_seeds].concat();
+            self.thread.introduce(info, seeds);
         }
     }
 
@@ -132,10 +132,6 @@ impl ClusterHooks for ClusterState {
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
         let networks = self.shared.view.networks.iter();
         networks.flat_map(|net| Some((&*net.name, (Vni::new(net.vni)?, &*net.subnets)))).collect()
-    }
-
-    fn advertised_address(&self) -> Option<IpAddr> {
-        self.swarm.advertised_address()
     }
 
     fn assign_address_blocks(&mut self, inventory: &mut Inventory) {

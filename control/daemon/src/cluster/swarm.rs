@@ -5,7 +5,7 @@
 //! therefore never undoes the change of a faster one.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use cluster::state::catalog::{CatalogChange, ServiceDefinition, SwarmObject};
 use config::service::{Listener, PortClaims, protocol_name};
@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::catalog::DefinedService;
 use super::defined_services::{is_same_service, parse_service, to_definition};
-use super::state::{ClusterState, SharedState};
+use super::state::{ClusterState, SharedState, node_info};
 use super::swarm_node::SwarmMember;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
@@ -29,6 +29,8 @@ pub struct SwarmStatus {
     pub revision: Option<u64>,
     /// The cluster's members.
     members: Vec<SwarmMember>,
+    /// This host's current cluster address, which the managers may not have confirmed yet.
+    address: Option<SocketAddr>,
 }
 
 /// The cluster protocol with which hosts apply shared ports, and two published ports with one target.
@@ -246,7 +248,8 @@ fn withhold_taken_ports(service: &mut config::Service, taken: &PortClaims) -> Op
 impl ClusterState {
     pub(crate) fn swarm_status(&self, local: &LocalState) -> SwarmStatus {
         let revision = self.shared.has_catalog().then(|| self.shared.catalog.latest_revision());
-        SwarmStatus { revision, members: self.swarm_members(local) }
+        let address = node_info(local).map(|info| info.address);
+        SwarmStatus { revision, members: self.swarm_members(local), address }
     }
 }
 

@@ -1,15 +1,13 @@
-//! This host's state as a Docker swarm node: which swarm node runs on each cluster member, the address that the swarm advertises for this
-//! host, and the networks whose addresses the swarm assigns.
+//! This host's state as a Docker swarm node: which swarm node runs on each cluster member, and the networks whose addresses the swarm
+//! assigns.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::{fs, io};
+use std::net::{IpAddr, SocketAddr};
 
-use base::files::write_private;
 use cluster::raft::view::View;
 use cluster::state::catalog::SwarmObject;
 use cluster::{HostId, Liveness, Role};
-use config::{Fingerprint, Host};
+use config::{Fingerprint, Seed};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -17,35 +15,20 @@ use super::state::ClusterState;
 use crate::reconcile::LocalState;
 use model::Model;
 
+#[derive(Default)]
 pub(super) struct SwarmNode {
-    /// The address behind NAT that the swarm advertises for this host.
-    nat_address: Option<IpAddr>,
-    /// The setting `host.swarm_setup`. If it is off, the advertised address is ignored.
-    is_setup_enabled: bool,
     /// The cluster networks in which, according to the Docker plug-in, the swarm assigns the addresses.
     pub(super) swarm_networks: BTreeSet<String>,
+    /// The cluster addresses that the swarm's managers have reported. They are tried like those of `cluster.join`.
+    pub(super) manager_seeds: Vec<Seed>,
 }
 
 impl SwarmNode {
-    /// Loads the stored swarm address. An unreadable file is ignored, because the Docker integration reports the address again.
-    pub(super) fn load(host: &Host) -> Self {
-        let text = fs::read_to_string(host.state.join(ADDRESS_FILE)).ok();
-        let nat_address = text.and_then(|text| text.parse().ok());
-        Self { nat_address, is_setup_enabled: host.swarm_setup, swarm_networks: BTreeSet::new() }
-    }
-
-    pub(super) fn advertised_address(&self) -> Option<IpAddr> {
-        self.nat_address.filter(|_| self.is_setup_enabled)
-    }
-
     pub(super) fn retain_networks(&mut self, view: &View) {
         self.swarm_networks
             .retain(|name| view.networks.iter().any(|network| network.name == *name));
     }
 }
-
-/// The file in the state directory that stores the address that the swarm advertises for this host.
-const ADDRESS_FILE: &str = "swarm-address";
 
 /// A member of the cluster, and its node.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -71,21 +54,8 @@ pub(super) struct SwarmMember {
 }
 
 impl ClusterState {
-    pub(crate) fn set_swarm_address(
-        &mut self,
-        local: &mut LocalState,
-        address: Option<IpAddr>,
-    ) -> io::Result<()> {
-        if address == self.swarm.nat_address {
-            return Ok(());
-        }
-        let directory = &local.host().state;
-        match address {
-            Some(address) => write_private(directory, ADDRESS_FILE, &address.to_string())?,
-            None => fs::remove_file(directory.join(ADDRESS_FILE))?,
-        }
-        self.swarm.nat_address = address;
-        local.replan(self).map_err(|error| io::Error::other(error.to_string()))
+    pub(crate) fn set_swarm_managers(&mut self, addresses: Vec<SocketAddr>) {
+        self.swarm.manager_seeds = addresses.into_iter().map(Seed::Address).collect();
     }
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {

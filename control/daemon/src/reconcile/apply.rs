@@ -56,6 +56,7 @@ impl LocalState {
         mut objects: Vec<Stored>,
         may_skip: impl Fn(&Stored) -> bool,
     ) -> Result<FullPlan, Error> {
+        let config = &*self.with_underlay(config);
         let mut unplaced_objects = Vec::new();
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &objects);
@@ -89,7 +90,8 @@ impl LocalState {
         cluster: &impl ClusterHooks,
         objects: &[Stored],
     ) -> Option<FullPlan> {
-        let (config, routings) = (&self.config, &self.routings);
+        let config = &*self.with_underlay(&self.config);
+        let routings = &self.routings;
         let (mut desired, mut skipped) = Desired::keeping_remotes(&self.validator, config, objects);
         let plan = self.plan(cluster, config, routings, &mut desired, &mut skipped).ok()?;
         let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_for_good);
@@ -109,10 +111,6 @@ impl LocalState {
         desired: &mut Desired,
         skipped: &mut Vec<Skipped>,
     ) -> Result<Plan, SwitchError> {
-        if let Some(underlay) = &config.underlay {
-            let advertise = underlay.advertise.or(cluster.advertised_address());
-            desired.set_underlay(config::Underlay { advertise, ..underlay.clone() });
-        }
         desired.number(&cluster.assigned_vnis());
         desired.route(routings);
         desired.lead_out(&config.outside, skipped);

@@ -17,6 +17,7 @@ use switch::plane::{remove_forgotten, site};
 use super::apply::FullPlan;
 use super::records::PluginData;
 use super::{ClusterHooks, LocalState, ObjectMap};
+use crate::data_path::SwarmAddresses;
 use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
 
@@ -35,6 +36,7 @@ impl LocalState {
             |object: Stored| ((Kind::of_object(&object), object.name().to_owned()), object);
         Ok(Self {
             host: config.host.clone(),
+            swarm_addresses: SwarmAddresses::load(&config.host),
             config,
             routings,
             store,

@@ -119,7 +119,8 @@ impl Planner<'_> {
     /// underlay's MTU is too small.
     ///
     /// A network keeps its MTU when the device's MTU falls, because its endpoints' connections rely
-    /// on it; they get ICMP errors instead. While the device is missing, any MTU is accepted.
+    /// on it; they get ICMP errors instead. On another device or IP version, a derived MTU is derived
+    /// again. While the device is missing, any MTU is accepted.
     pub(crate) fn resolve_mtu(&mut self, spec: &config::Network, desired: &Desired) -> Option<Mtu> {
         let Some(overlay) = &spec.overlay else { return Some(spec.mtu) };
         let underlay = self.next.model.underlay.as_ref()?;
@@ -141,8 +142,13 @@ impl Planner<'_> {
         };
         let derived_mtu =
             max_mtu.and_then(|max_mtu| Mtu::new(max_mtu.bytes().checked_sub(tunnel_overhead)?));
+        let has_moved = self.old.underlay.as_ref().is_some_and(|old| {
+            old.id != underlay.id || old.address.is_ipv4() != underlay.address.is_ipv4()
+        });
+        let derived_mtu = derived_mtu.filter(|mtu| *mtu >= min_mtu);
+        let kept_mtu = old_mtu.filter(|_| !has_moved || derived_mtu.is_none());
         let mtu = match overlay.derives_mtu {
-            true => min_mtu.max(derived_mtu.unwrap_or(min_mtu)).max(old_mtu.unwrap_or(min_mtu)),
+            true => derived_mtu.unwrap_or(min_mtu).max(kept_mtu.unwrap_or(min_mtu)),
             false => spec.mtu,
         };
         let fits_underlay = max_mtu.is_some_and(|max_mtu| mtu <= max_mtu);

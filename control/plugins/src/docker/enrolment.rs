@@ -1,5 +1,5 @@
 //! Passes heddle's join token from a swarm manager to another node, over TLS that both authenticate
-//! with their swarm certificates. A swarm manager also says which member of the cluster it is.
+//! with their swarm certificates. A swarm manager also says which member of the cluster it is, and where.
 //!
 //! The node sends a [`Request`] as one line of JSON, and the manager replies with one line.
 
@@ -39,6 +39,8 @@ const MAX_LINE_BYTES: u64 = 4096;
 enum Request {
     /// Asks for an [`Invitation`] to the cluster for the swarm node with this ID.
     Invite(String),
+    /// Asks for the current cluster address of the heddle daemon on the swarm manager. The field tells it from the next request.
+    Locate { locate: bool },
     /// Asks for the certificate fingerprint of the heddle daemon on the swarm manager.
     Identify {},
 }
@@ -127,6 +129,10 @@ impl Credentials {
         self.call(manager, &Request::Identify {}).await
     }
 
+    pub(super) async fn fetch_cluster_address(&self, manager: IpAddr) -> Result<SocketAddr> {
+        self.call(manager, &Request::Locate { locate: true }).await
+    }
+
     async fn call<T: DeserializeOwned>(&self, manager: IpAddr, request: &Request) -> Result<T> {
         let rpc = async {
             self.send_request(TcpStream::connect((manager, ENROLMENT_PORT)).await?, request).await
@@ -154,6 +160,7 @@ impl Credentials {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         fingerprint: Fingerprint,
+        locate: impl AsyncFnOnce() -> Result<SocketAddr, String>,
         invite: impl AsyncFnOnce(&str) -> Result<Invitation, String>,
     ) -> Result<()> {
         let provider = Arc::new(default_provider());
@@ -165,8 +172,12 @@ impl Credentials {
             .with_single_cert(self.chain.clone(), self.key.clone_key())?;
         let serve_rpc = async {
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-            let Request::Invite(node) = receive(&mut stream).await? else {
-                return send(&mut stream, &Ok::<_, String>(fingerprint)).await;
+            let node = match receive(&mut stream).await? {
+                Request::Invite(node) => node,
+                Request::Locate { .. } => return send(&mut stream, &locate().await).await,
+                Request::Identify {} => {
+                    return send(&mut stream, &Ok::<_, String>(fingerprint)).await;
+                }
             };
             let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             if !peer_certificate.is_some_and(|certificate| belongs_to_node(certificate, &node)) {
@@ -228,7 +239,7 @@ mod tests {
         let (server_end, client_end) = tokio::io::duplex(1 << 16);
         let manager = ([192, 0, 2, 1], 7950).into();
         let invite = async |node: &str| Ok(Invitation { token: node.to_owned(), manager });
-        let response = server.respond(server_end, FINGERPRINT, invite);
+        let response = server.respond(server_end, FINGERPRINT, async || Ok(manager), invite);
         tokio::join!(response, client.send_request(client_end, &request)).1.ok()
     }
 

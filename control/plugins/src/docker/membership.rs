@@ -2,11 +2,12 @@
 //!
 //! The cluster stores the node of each member, so the member is removed with its node. An enrolled
 //! host is bound by its join token. A manager binds any other by address, or else by host name. A host
-//! that is in no swarm is never touched.
+//! that is in no swarm is never touched. A reinstalled host is a new node, and its old member is removed.
 //!
 //! A node counts as a manager while it has that role and is in the swarm's Raft group.
 //! `docker swarm init --force-new-cluster` takes the other managers out of the group, but leaves their role.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use client::objects::ClusterRole;
@@ -51,25 +52,38 @@ impl Action<'_> {
     }
 }
 
+/// The result of [`leave`].
+pub(super) enum Departure {
+    /// The host is no member, or its membership is not tied to a swarm node.
+    Done,
+    /// The managers have removed the host, which is a member until it learns that.
+    Pending,
+    /// The host is a manager that members outside the swarm may depend on.
+    Refused,
+}
+
 /// Leaves the cluster after this host has left its swarm, if its membership is tied to a swarm node.
-pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
+pub(super) async fn leave(client: &AsyncClient) -> Result<Departure, Error> {
     let status = swarm_api::status(client).await?;
     let Some(this_host) = status.local_member().filter(|this_host| this_host.node.is_some()) else {
-        return Ok(());
+        return Ok(Departure::Done);
     };
     // A cluster manager remains a Raft voter until the other managers have committed its removal.
     if this_host.role == ClusterRole::Manager {
         let is_removed =
             post_cluster(client, "dismiss", &json!({ "host": this_host.name })).await.is_ok();
+        if is_removed {
+            return Ok(Departure::Pending);
+        }
         // Do not force a manager to leave while the cluster has members outside the swarm, which may depend on it.
-        if is_removed || status.members.iter().any(|member| member.node.is_none()) {
-            return Ok(());
+        if status.members.iter().any(|member| member.node.is_none()) {
+            return Ok(Departure::Refused);
         }
     }
     // With `force`, this host leaves the cluster even if no manager responds.
     post_cluster(client, "leave", &json!({ "force": true })).await?;
     tracing::info!("left the cluster of the swarm");
-    Ok(())
+    Ok(Departure::Done)
 }
 
 /// Plans the membership changes that make the cluster match the swarm's `nodes`, which must have been read after the `members`. To keep the
@@ -80,9 +94,13 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
     let (mut promotions, mut other_actions) = (Vec::new(), Vec::new());
     let mut bound_members: Vec<_> = members.iter().filter(is_bound_already).collect();
     bound_members.sort_by_key(|member| member.alive);
+    let enrolled: BTreeSet<_> = members.iter().filter_map(|member| member.node_in(swarm)).collect();
+    let unenrolled: Vec<_> = nodes.iter().filter(|node| !enrolled.contains(&*node.id)).collect();
     for member in bound_members {
         let Some(id) = member.node_in(swarm) else { continue };
-        let Some(node) = nodes.iter().find(|node| node.id == id) else {
+        let node = nodes.iter().find(|node| node.id == id);
+        let is_replaced = |old: &Node| unenrolled.iter().any(|new| replaces(new, member, old));
+        let Some(node) = node.filter(|node| !is_replaced(node)) else {
             other_actions.push(Action::Remove(member));
             continue;
         };
@@ -124,6 +142,20 @@ pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) ->
     this_node.and_then(raft_status).is_some_and(|this_node| this_node.leader)
         && lost_voters > 0
         && 2 * lost_voters >= voters.count()
+}
+
+/// Whether the node `new` is a reinstallation of the lost `member` on the node `old`, whose name or address it could otherwise not take.
+/// A node chooses its host name, so that alone does not let a worker replace a manager.
+fn replaces(new: &Node, member: &Member, old: &Node) -> bool {
+    let is_old_address = |address| {
+        member.addresses.contains(&address) || node_addresses(old).any(|old| old == address)
+    };
+    let has_old_name = new.description.hostname == member.name
+        && (member.role == ClusterRole::Worker || new.spec.role == ClusterRole::Manager);
+    !member.alive
+        && old.status.state == "down"
+        && new.status.state == "ready"
+        && (has_old_name || node_addresses(new).any(is_old_address))
 }
 
 fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
@@ -225,6 +257,24 @@ mod tests {
         let promotion = Action::Promote(second, [192, 0, 2, 2].into());
         let expected = [promotion, Action::Demote(first), Action::Remove(third)];
         assert_eq!(plan(&members, "s", &nodes), expected);
+    }
+
+    #[test]
+    fn lost_member_is_removed_for_a_new_node_with_its_name_or_address() {
+        let is_removed = |role, alive, old_state, new: Node| {
+            let members = [Member { alive, ..member(2, role, Some(("s", "old"))) }];
+            let nodes = [node("old", role, ("host-2", 2), old_state), new];
+            plan(&members, "s", &nodes).contains(&Action::Remove(&members[0]))
+        };
+        let new = |role, name, address| node("new", role, (name, address), "ready");
+        assert!(is_removed("worker", false, "down", new("worker", "host-2", 67)));
+        assert!(is_removed("manager", false, "down", new("worker", "other", 2)));
+        assert!(is_removed("manager", false, "down", new("manager", "host-2", 67)));
+        assert!(!is_removed("manager", false, "down", new("worker", "host-2", 67)));
+        assert!(!is_removed("worker", false, "down", new("worker", "other", 67)));
+        assert!(!is_removed("worker", true, "down", new("worker", "host-2", 67)));
+        assert!(!is_removed("worker", false, "ready", new("worker", "host-2", 2)));
+        assert!(!is_removed("worker", false, "down", node("new", "worker", ("host-2", 2), "down")));
     }
 
     /// Test data: three managers, as cluster members and as swarm nodes. The first is this host and the swarm leader.

@@ -22,10 +22,11 @@ use tokio::time::{sleep, timeout};
 use super::engine::{Engine, EngineError, with_timeout};
 use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
-use super::membership::Action;
+use super::membership::{Action, Departure};
+use super::node_files::{NodeFiles, StateError};
 use super::swarm::ENROLMENT_ERROR_FILE;
-use super::swarm_api::{Member, SwarmObject};
-use super::{managed, membership, swarm_api, tasks};
+use super::swarm_api::{DataPath, Member, SwarmObject};
+use super::{managed, manager_search, membership, swarm_api, tasks};
 
 /// The name of the managed plug-in. With the tag `latest`, it would shadow the host-local network driver `heddle`.
 const PLUGIN_NAME: &str = "heddle:swarm";
@@ -55,12 +56,14 @@ pub struct NodeSetup {
     api_socket: PathBuf,
     state_dir: PathBuf,
     has_plugin: bool,
-    /// Whether the daemon has been told the swarm address that the running Docker Engine advertises.
-    has_reported_address: bool,
+    /// The files of the swarm node whose addresses the daemon has been told, while the same Docker Engine runs.
+    reported_node: Option<NodeFiles>,
     inactive_polls: u32,
     quorum_lost_polls: u32,
     /// The enrolment server, while this host is a swarm manager and a member of the cluster.
     enrolment_task: JoinSet<()>,
+    /// The [`manager_search`], while this host is in a swarm and a member of the cluster.
+    search_task: JoinSet<()>,
 }
 
 /// The TLS server on a swarm manager that gives other swarm nodes a join token for heddle's cluster.
@@ -79,6 +82,12 @@ enum SetupError {
     Api(#[from] client::Error),
     #[error(transparent)]
     Credentials(#[from] EnrolmentError),
+    #[error(transparent)]
+    NodeState(#[from] StateError),
+    #[error("the host is still in the cluster of its previous swarm")]
+    Leaving,
+    #[error("no manager has admitted it yet")]
+    Joining,
     #[error("cannot package the plug-in: {0}")]
     Package(io::Error),
     #[error("cannot listen on TCP port {port}: {0}", port = enrolment::ENROLMENT_PORT)]
@@ -108,10 +117,11 @@ impl NodeSetup {
             api_socket: api.to_owned(),
             state_dir: state.to_owned(),
             has_plugin: false,
-            has_reported_address: false,
+            reported_node: None,
             inactive_polls: 0,
             quorum_lost_polls: 0,
             enrolment_task: JoinSet::new(),
+            search_task: JoinSet::new(),
         }
     }
 
@@ -153,7 +163,8 @@ impl NodeSetup {
     /// Runs one round of plug-in installation and cluster enrolment. Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
         let state = self.engine.node_state().await;
-        self.has_reported_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
+        let is_active = matches!(state, Ok(NodeState::Manager | NodeState::Worker));
+        self.reported_node.take_if(|files| !is_active || !files.are_current());
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
         let state = state?;
@@ -188,18 +199,29 @@ impl NodeSetup {
     async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
         let is_manager = state == NodeState::Manager;
         let is_active = is_manager || state == NodeState::Worker;
-        if is_active && !self.has_reported_address {
-            self.report_address().await?;
+        if is_active && self.reported_node.is_none() {
+            let result = self.adopt_node().await;
+            result.inspect_err(|error| self.record_enrolment_error(Some(error)))?;
         }
         if self.inactive_polls == INACTIVE_POLLS_TO_LEAVE {
             self.leave_cluster().await.inspect_err(|_| self.inactive_polls = 0)?;
         }
         let member = if is_active { self.client.cluster_member().await? } else { None };
+        if member.is_none() {
+            self.search_task = JoinSet::new();
+        } else if self.search_task.is_empty() {
+            let search = manager_search::run(self.engine.clone(), self.client.clone());
+            self.search_task.spawn_local(search);
+        }
         let serves_enrolment = is_manager && member.is_some();
         if !serves_enrolment {
             self.enrolment_task = JoinSet::new();
         }
         if is_active {
+            // An attempt can take longer than the plug-in waits for it.
+            if member.is_none() && !self.state_dir.join(ENROLMENT_ERROR_FILE).exists() {
+                self.record_enrolment_error(Some(&SetupError::Joining));
+            }
             let join_result = if member.is_some() { Ok(()) } else { self.join_cluster().await };
             self.record_enrolment_error(join_result.as_ref().err());
             join_result?;
@@ -211,16 +233,31 @@ impl NodeSetup {
         server_result.map(|()| member.is_some())
     }
 
-    /// Tells the daemon the swarm node's advertised address if no local interface has it, as behind NAT.
-    async fn report_address(&mut self) -> Result<(), SetupError> {
-        let info: Info = self.engine.get_json("/info").await?;
+    /// Leaves the cluster of the engine's previous node, if it has changed swarms unnoticed, and tells the daemon the node's addresses.
+    async fn adopt_node(&mut self) -> Result<(), SetupError> {
+        let Info { swarm, docker_root_dir } = self.engine.get_json("/info").await?;
+        let files = NodeFiles::read(&docker_root_dir)?;
+        let status = swarm_api::status(&self.client).await?;
+        let member_node = status.local_member().and_then(|member| member.node.as_ref());
+        if !swarm.node.is_empty() && member_node.is_some_and(|node| node.id != swarm.node) {
+            self.enrolment_task = JoinSet::new();
+            match membership::leave(&self.client).await? {
+                Departure::Done => {}
+                Departure::Pending => return Err(SetupError::Leaving),
+                Departure::Refused => tracing::warn!(
+                    "this host has changed swarms, but stays in its cluster for the members that \
+                     are in no swarm: promote one of them, and run `heddle cluster leave`"
+                ),
+            }
+        }
+        let advertised = swarm.node_addr.parse().ok();
+        swarm_api::set_data_path(&self.client, &files.data_path(advertised)?).await?;
         let is_nonlocal = |address: &IpAddr| {
             let socket = UdpSocket::bind((*address, 0));
             socket.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
         };
-        let address = info.swarm.node_addr.parse().ok().filter(is_nonlocal);
-        swarm_api::set_address(&self.client, address).await?;
-        self.has_reported_address = true;
+        swarm_api::set_address(&self.client, advertised.filter(is_nonlocal)).await?;
+        self.reported_node = Some(files);
         Ok(())
     }
 
@@ -229,6 +266,7 @@ impl NodeSetup {
         let _ = timeout(TASK_EXIT_TIMEOUT, tasks::wait_until_no_tasks(&self.engine)).await;
         membership::leave(&self.client).await?;
         self.record_enrolment_error(None);
+        swarm_api::set_data_path(&self.client, &DataPath::default()).await?;
         Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
@@ -399,9 +437,14 @@ impl EnrolmentServer {
 
     async fn respond(self: Rc<Self>, stream: TcpStream) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
+        let locate = async || {
+            let status =
+                swarm_api::status(&self.client).await.map_err(|error| error.to_string())?;
+            status.address.ok_or_else(|| "the manager has no underlay address".to_owned())
+        };
         let serve_rpc = async {
             let credentials = Credentials::read(&self.engine, &self.docker_root).await?;
-            credentials.respond(stream, self.fingerprint, invite).await
+            credentials.respond(stream, self.fingerprint, locate, invite).await
         };
         if let Err(error) = serve_rpc.await {
             tracing::debug!(%error, "an enrolment failed");

@@ -1,7 +1,7 @@
 //! Client for the daemon's `/v1/swarm` API, and for the `/v1/cluster` requests that keep the membership in line with a swarm.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use client::objects::{ClusterRole, ServiceSpec};
 use client::{AsyncClient, Error};
@@ -18,6 +18,8 @@ pub(super) struct Status {
     /// The revision of the cluster's service list; `None` if services are owned by single hosts instead of the cluster.
     pub(super) revision: Option<u64>,
     pub(super) members: Vec<Member>,
+    /// This host's current cluster address, which the managers may not have confirmed yet.
+    pub(super) address: Option<SocketAddr>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -145,6 +147,23 @@ pub(super) async fn submit_services(
 
 pub(super) async fn set_address(client: &AsyncClient, address: Option<IpAddr>) -> Result<()> {
     put_swarm(client, "address", &json!({ "address": address })).await
+}
+
+/// Where the swarm sends the overlay traffic for this host. The default is that of a host outside a swarm.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct DataPath {
+    pub(super) address: Option<IpAddr>,
+    /// The local address of the swarm node, which receives that traffic behind NAT.
+    pub(super) bound: Option<IpAddr>,
+}
+
+pub(super) async fn set_data_path(client: &AsyncClient, data_path: &DataPath) -> Result<()> {
+    put_swarm(client, "data-path", &json!(data_path)).await
+}
+
+/// Gives the daemon further addresses at which to look for the cluster's managers.
+pub(super) async fn set_managers(client: &AsyncClient, addresses: &[SocketAddr]) -> Result<()> {
+    put_swarm(client, "managers", &json!({ "addresses": addresses })).await
 }
 
 /// Requests a join token that ties the host that uses it to the swarm node `node`.

@@ -90,6 +90,9 @@ impl HostDevice {
 
 impl DeviceKind for HostDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        if self.name().is_empty() {
+            return Err(PortError::NoUnderlayDevice);
+        }
         let netns = self.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
         let Some(link) = open_netlink(&netns)?.link(self.name()).map_err(DeviceError::from)? else {
             let (name, netns) = (self.name().to_owned(), self.netns_path().cloned());

@@ -78,7 +78,7 @@ impl Owner {
         match self {
             Self::Endpoint(endpoint) => &endpoint.spec.name,
             Self::Uplink(uplink) => &uplink.name,
-            Self::Underlay(underlay) => &underlay.spec.device,
+            Self::Underlay(underlay) => underlay.spec.named_device().unwrap_or("underlay"),
         }
     }
 }

@@ -41,6 +41,8 @@ pub(super) enum PortError {
     Address(#[from] MissingAddress),
     #[error("there is no device `{name}` {}", describe_netns(netns.as_deref()))]
     NoDevice { name: String, netns: Option<PathBuf> },
+    #[error("the host has no default route, and [underlay] names no device")]
+    NoUnderlayDevice,
 }
 
 impl PortError {

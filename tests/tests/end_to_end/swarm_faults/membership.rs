@@ -193,6 +193,83 @@ fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
     Scenario::deploy(swarm).wait_for_service(&[0, 1]);
 }
 
+#[test]
+#[ignore = "it starts three engines: tests/run swarm-faults"]
+fn the_underlay_is_the_data_path_while_the_node_is_in_the_swarm() {
+    let swarm = Swarm::install();
+    let [first, second, _] = HOSTS.map(|host| swarm.host(host));
+    for (host, number) in [(first, 1), (second, 2)] {
+        host.run(&format!(
+            "ip link add eth1 link eth0 up mtu 1400 type macvlan && \
+             ip address add fd00:67::{number}/64 dev eth1 nodad"
+        ));
+        host.run(&block_command(4790));
+    }
+    first.run("docker swarm init --advertise-addr eth0 --data-path-addr fd00:67::1");
+    let token = first.run("docker swarm join-token --quiet worker");
+    let join_args = format!("--data-path-addr fd00:67::2 {}", address(0));
+    second.run(&format!("docker swarm join --token {token} {join_args}"));
+    first.retry("heddle cluster status | grep 'host-1 .*alive.*fd00:67::2'");
+    first.run("docker network create --attachable --driver heddle:swarm mynet");
+    first.run("docker run --detach --name server --network mynet web");
+    second.run("docker run --detach --name client --network mynet web");
+    second.retry("docker exec client timeout 3 wget -qO- server");
+    assert_eq!(second.run("docker exec client cat /sys/class/net/eth0/mtu"), "1330");
+
+    second.run("docker rm --force client && docker swarm leave");
+    second.retry("heddle show ports | grep '^eth0 .*underlay'");
+}
+
+#[test]
+#[ignore = "it starts three engines: tests/run swarm-faults"]
+fn the_cluster_survives_when_all_hosts_stop_naming_a_device_at_once() {
+    let swarm = Swarm::install();
+    let hosts = HOSTS.map(|host| swarm.host(host));
+    for (host, number) in hosts.iter().zip(1..) {
+        host.run(&format!(
+            "ip link add eth1 link eth0 up type macvlan && heddle setup --underlay eth0 && \
+             ip address add 198.51.100.{number}/24 dev eth1 && heddle reload"
+        ));
+    }
+    let flags = "--advertise-addr eth0 --data-path-addr eth1";
+    hosts[0].run(&format!("docker swarm init {flags}"));
+    for (host, role) in [(hosts[1], "manager"), (hosts[2], "worker")] {
+        let token = hosts[0].run(&format!("docker swarm join-token --quiet {role}"));
+        host.run(&format!("docker swarm join {flags} --token {token} {}", address(0)));
+    }
+    swarm.wait_for_cluster(0, 3, 2);
+    for host in hosts {
+        host.retry("grep 'delete `device = \"eth0\"`' /var/log/heddle");
+        host.run(&block_command(7950));
+    }
+    for host in hosts {
+        host.run("sed -i '/^device/d' /etc/heddle/heddle.toml && heddle reload");
+    }
+    hosts[2].retry("heddle cluster status | grep -c 'alive.*198.51.100' | grep 3");
+}
+
+#[test]
+#[ignore = "it starts four engines: tests/run swarm-faults"]
+fn a_reinstalled_node_replaces_its_member_and_a_moved_node_changes_clusters() {
+    let mut swarm = Swarm::install();
+    swarm.host(0).run("docker swarm init --dispatcher-heartbeat 2s");
+    swarm.join(1, "worker", 0);
+    swarm.wait_for_cluster(0, 2, 1);
+    swarm.reinstall(1);
+    swarm.join(1, "worker", 0);
+    swarm.wait_for_cluster(1, 2, 1);
+
+    // heddle is down, so it never sees the node outside a swarm.
+    let [_, moved, other_manager] = HOSTS.map(|host| swarm.host(host));
+    other_manager.run("docker swarm init");
+    moved.kill_and_wait("heddle", "TERM");
+    moved.run("docker swarm leave");
+    swarm.join(1, "worker", 2);
+    moved.start_heddle();
+    swarm.wait_for_cluster(2, 2, 1);
+    swarm.wait_for_cluster(0, 1, 1);
+}
+
 /// A shell command that drops TCP and UDP packets from other hosts to `port`.
 fn block_command(port: u16) -> String {
     format!(

@@ -29,12 +29,7 @@ impl Swarm {
         swarm.run_ip("link add lan address 02:00:00:00:02:01 up type bridge");
         swarm.run_ip("address add 192.0.2.1/24 dev lan");
         HOSTS.into_iter().for_each(|host| swarm.boot(host));
-        swarm.on_each(&HOSTS, |machine| {
-            machine.run("heddle setup");
-            machine.start_heddle();
-            machine.start_docker();
-            machine.retry("docker plugin ls | grep true");
-        });
+        swarm.on_each(&HOSTS, install_on);
         swarm
     }
 
@@ -81,6 +76,14 @@ impl Swarm {
         });
     }
 
+    /// Replaces a host by a new installation with the same name and address.
+    pub(super) fn reinstall(&mut self, host: usize) {
+        self.power_off(host);
+        fs::remove_dir_all(self.disks.path().join(host_name(host))).unwrap();
+        self.boot(host);
+        install_on(self.host(host));
+    }
+
     pub(super) fn set_connected(&self, host: usize, is_connected: bool) {
         let master = if is_connected { "master lan" } else { "nomaster" };
         self.run_ip(&format!("link set {} {master}", host_name(host)));
@@ -106,6 +109,13 @@ impl Swarm {
     fn run_ip(&self, arguments: &str) {
         self.router.exec(&format!("ip {arguments}"));
     }
+}
+
+fn install_on(machine: &Machine) {
+    machine.run("heddle setup");
+    machine.start_heddle();
+    machine.start_docker();
+    machine.retry("docker plugin ls | grep true");
 }
 
 impl Drop for Swarm {
