@@ -11,6 +11,7 @@ use super::release::Release;
 const PORT: u16 = 6767;
 
 test_each_release! {
+    before_0_3:
     #[ignore = "it needs the released binary: tests/run released"]
     connections_by_af_xdp_survive_the_upgrade,
 }

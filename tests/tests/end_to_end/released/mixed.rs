@@ -39,11 +39,12 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     for upgraded_host in order {
         let old_objects = hosts[0].fetch_objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
-        // Earlier releases attach to a named bridge with a packet socket, whereas the current version adds a TAP as a bridge port.
+        // Release 713f164 attaches to a named bridge with a packet socket, whereas later versions add a TAP as a bridge port.
+        let reopens_bridges = release.name == "713f164" && upgraded_host == 0;
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
         let reopen_message =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
-        let expected = Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopen_message));
+        let expected = Vec::from_iter(bridges.filter(|_| reopens_bridges).map(reopen_message));
         assert_eq!(reopened_ports, expected);
         round_trip(&mut stream);
         round_trip(&mut pair.connect());

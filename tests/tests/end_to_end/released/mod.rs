@@ -2,6 +2,7 @@
 //! `tests/released/README.md` describes the fixtures.
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is called with that [`Release`].
+/// The prefix `before_0_3:` selects only the releases before version 0.3.0.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -14,9 +15,13 @@ macro_rules! test_each_release {
             )+
         }
     };
-    ($($tests:tt)+) => {
+    (before_0_3: $($tests:tt)+) => {
         test_each_release!(@ r147231e $($tests)+);
         test_each_release!(@ r713f164 $($tests)+);
+    };
+    ($($tests:tt)+) => {
+        test_each_release!(before_0_3: $($tests)+);
+        test_each_release!(@ r4d9e77fa $($tests)+);
     };
 }
 

@@ -11,7 +11,7 @@ const BINARY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/release
 #[serde(deny_unknown_fields)]
 pub(crate) struct Release {
     #[serde(skip)]
-    name: String,
+    pub(crate) name: String,
     pub(crate) docker_options: BTreeMap<String, String>,
     /// Additional API objects, which the first release did not support, in the order of creation.
     #[serde(default, rename = "object")]

@@ -10,6 +10,7 @@ const BLOCKED_PORT: u16 = 6768;
 const GATEWAY: &str = "10.200.1.1";
 
 test_each_release! {
+    before_0_3:
     #[ignore = "it needs the released binary: tests/run released"]
     networks_get_their_devices_and_keep_their_connections,
     #[ignore = "it needs the released binary: tests/run released"]

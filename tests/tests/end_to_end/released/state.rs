@@ -143,6 +143,6 @@ impl Contents {
         expected.extend(NEW_STATE_NAMES.map(str::to_owned));
         assert_names(&names_of(released), &names_of(self));
         let unknown: Vec<_> = names_of(self).difference(&expected).cloned().collect();
-        assert!(unknown.is_empty(), "renamed, or missing from ADDED_NAMES: {unknown:?}");
+        assert!(unknown.is_empty(), "renamed, or missing from NEW_STATE_NAMES: {unknown:?}");
     }
 }
