@@ -47,8 +47,9 @@ impl Pacing {
 /// Opens a netlink monitor. Its socket is duplicated as a `UdpSocket` to await readiness, because tokio has no netlink socket type.
 fn open_monitor() -> Option<(Monitor, UdpSocket)> {
     let monitor = Monitor::open().ok()?;
-    let socket = UdpSocket::from_std(monitor.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
-    Some((monitor, socket))
+    let socket = std::net::UdpSocket::from(monitor.as_fd().try_clone_to_owned().ok()?);
+    socket.set_nonblocking(true).ok()?;
+    Some((monitor, UdpSocket::from_std(socket).ok()?))
 }
 
 async fn watch_host(mut monitor: Monitor, socket: UdpSocket, changes: Arc<Notify>) {

@@ -37,6 +37,7 @@ mod docker_restarts;
 mod doctor;
 mod egress_nat;
 mod encrypted_offload;
+mod event_loops;
 mod explain;
 mod firewalls;
 mod gateway;
