@@ -253,10 +253,19 @@ impl Drop for Engine {
     }
 }
 
-/// Returns the search path `rest`, prefixed with the directories in `HEDDLE_DOCKER_PATH` if that variable is set.
+/// Returns the search path `rest`, prefixed with the directories in `HEDDLE_DOCKER_PATH`.
+///
+/// # Panics
+/// If those lack one of Docker's programs, since `rest` may have another version of it.
 pub(crate) fn search_path(rest: &str) -> String {
-    env::var("HEDDLE_DOCKER_PATH")
-        .map_or_else(|_| rest.to_owned(), |directories| format!("{directories}:{rest}"))
+    let directories =
+        env::var("HEDDLE_DOCKER_PATH").expect("HEDDLE_DOCKER_PATH, which tests/cargo sets");
+    for program in ["dockerd", "containerd", "docker", "docker-compose"] {
+        let is_present =
+            env::split_paths(&directories).any(|directory| directory.join(program).is_file());
+        assert!(is_present, "{program} is not in {directories}: run `tests/run docker`");
+    }
+    format!("{directories}:{rest}")
 }
 
 fn docker_program(name: &str) -> Command {

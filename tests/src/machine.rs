@@ -1,6 +1,7 @@
 //! An isolated host with heddle and Docker at their default paths.
 
-use std::path::Path;
+use std::env;
+use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use perf::lab::host::Container;
@@ -8,6 +9,9 @@ use perf::lab::machine;
 
 use crate::engine::search_path;
 use crate::{heddle, result_of, within};
+
+/// The variables of `tests/environment` that name directories of programs outside the search path.
+const TOOL_VARIABLES: [&str; 2] = ["HEDDLE_PODMAN", "HEDDLE_KUBERNETES_PATH"];
 
 /// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it simulates a power failure.
 #[derive(Debug)]
@@ -17,7 +21,9 @@ impl Machine {
     /// Boots the machine in a container's network namespace. `/etc`, `/var/lib` and `/var/log` persist in the directory `disk`.
     pub fn boot(container: &Container, disk: &Path) -> Self {
         let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
-        Self(machine::Machine::boot(container, disk, &heddle(), &path).unwrap())
+        let tools = TOOL_VARIABLES.iter().filter_map(env::var_os).map(PathBuf::from);
+        let tools: Vec<_> = tools.collect();
+        Self(machine::Machine::boot_sharing(container, disk, &heddle(), &path, &tools).unwrap())
     }
 
     /// Runs a shell command line.

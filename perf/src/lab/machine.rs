@@ -1,10 +1,10 @@
 //! A host on which heddle and Docker run with their default paths, so that commands work as users type them.
 
-use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use std::{env, fs};
 
 use super::host::Container;
 use super::{Error, Result, process};
@@ -13,11 +13,18 @@ use super::{Error, Result, process};
 pub const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The shell script that mounts the simulated host's directories and acts as its init process. Closing its standard input kills all of the
-/// host's processes. Arguments: the host name, heddle's binary, and the directory that serves as the host's disk.
+/// host's processes. Arguments: the host name, heddle's binary, the directory that serves as the host's disk, and the
+/// directories that must stay visible.
 const BOOT: &str = r#"
     set -e
     echo "$1" > /proc/sys/kernel/hostname
     exec 3< "$2"
+    for directory in "${@:4}"; do
+        case $directory in /etc/?* | /run/?* | /tmp/?* | /var/lib/?* | /var/log/?*)
+            exec {fd}< "$directory"
+            hidden[fd]=$directory
+        esac
+    done
     cd "$3"
     if [ ! -d etc ]; then
         mkdir lib log
@@ -31,6 +38,9 @@ const BOOT: &str = r#"
     mount --bind log /var/log
     cd /
     for directory in /run /tmp /usr/local/bin; do mount -t tmpfs tmpfs $directory; done
+    for fd in "${!hidden[@]}"; do
+        mount --no-canonicalize --mkdir --rbind /proc/self/fd/$fd "${hidden[fd]}"
+    done
     mkdir /run/cgroup
     mount --rbind /sys/fs/cgroup /run/cgroup
     mount -t sysfs sysfs /sys
@@ -79,10 +89,27 @@ impl Machine {
         heddle: &Path,
         search_path: &str,
     ) -> Result<Self> {
+        Self::boot_sharing(container, disk, heddle, search_path, &[])
+    }
+
+    /// Like [`Machine::boot`]. The directories in `shared` stay visible, like those in `search_path`, even
+    /// below a directory that the machine replaces, such as `/tmp`. Directories that do not exist are ignored.
+    ///
+    /// # Errors
+    /// Those of [`Machine::boot`].
+    pub fn boot_sharing(
+        container: &Container,
+        disk: &Path,
+        heddle: &Path,
+        search_path: &str,
+        shared: &[PathBuf],
+    ) -> Result<Self> {
         fs::create_dir_all(disk).map_err(|e| Error::file_io("create", disk, e))?;
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
         command.args(["boot", container.name()]).arg(heddle).arg(disk);
+        let visible = env::split_paths(search_path).chain(shared.iter().cloned());
+        command.args(visible.filter(|directory| directory.is_dir()));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let init = process::spawn_in(container.netns(), &mut command)?;
         let mut machine = Self { init, search_path: format!("/usr/local/bin:{search_path}") };

@@ -5,8 +5,8 @@ use tests::prelude::*;
 use super::tutorial::{run_section, section};
 
 const HEADING: &str = "With Compose";
-const INSTALL_COMPOSE: &str = "mkdir -p ~/.docker/cli-plugins && \
-    { ! command -v docker-compose || ln -s $(command -v docker-compose) ~/.docker/cli-plugins; }";
+const INSTALL_COMPOSE: &str =
+    "mkdir -p ~/.docker/cli-plugins && ln -s $(command -v docker-compose) ~/.docker/cli-plugins";
 const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 
 #[test]

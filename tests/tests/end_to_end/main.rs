@@ -37,6 +37,7 @@ mod docker_restarts;
 mod doctor;
 mod egress_nat;
 mod encrypted_offload;
+mod environment;
 mod event_loops;
 mod explain;
 mod firewalls;

@@ -144,7 +144,11 @@ impl Nodes {
         machine.run(&format!(
             "set -e; hostname {name}; chmod +x /etc/kubernetes/node.sh
              ls {binary_path}/kubelet || {{ echo run tests/run kubernetes-tools; exit 1; }}
-             ln -s {binary_path}/{{etcd,kube*}} /usr/local/bin
+             # Links would break for a clone below /opt, which node.sh replaces.
+             cd {binary_path}
+             for program in etcd kube*; do
+                 touch /usr/local/bin/$program; mount --bind $program /usr/local/bin/$program
+             done
              [ {boots} -gt 2 ] || rm -rf /etc/cni
              ip link set eth0 up
              ip address add {ipv4}/24 dev eth0; ip route add default via 192.0.2.1
