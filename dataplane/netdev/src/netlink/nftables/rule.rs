@@ -190,6 +190,16 @@ impl Rule {
         self
     }
 
+    /// Restricts the rule to a share of the clients: those whose source port has a low byte below `limit`. It needs a [`Match::Protocol`].
+    #[must_use]
+    pub fn if_source_port_byte_below(mut self, limit: u8) -> Self {
+        const NFT_CMP_LT: u32 = 2;
+        let operands = [u32_attr(1, REG_1), u32_attr(2, NFT_CMP_LT), data_attribute(3, &[limit])];
+        self.conditions
+            .extend([load_payload(TRANSPORT_HEADER, 1, 1), expression("cmp", &operands)]);
+        self
+    }
+
     /// Encodes the rule's conditions and action as the attribute `NFTA_RULE_EXPRESSIONS`.
     pub(super) fn encode(&self) -> Vec<u8> {
         nested(4, &[&self.conditions[..], &self.action].concat())
