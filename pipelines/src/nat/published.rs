@@ -23,7 +23,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::{ethernet, tcp};
+use dataplane::wire::{ethernet, protocol, tcp};
 
 use super::connect::{Request, find_or_create};
 use super::reject::reject_client;
@@ -235,6 +235,11 @@ pub(crate) fn receive_relayed<T: Trace>(
     );
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
+        // The entry may know of a new port before this host does. Unlike a rejection, a drop makes the client try again.
+        let is_opening = flow.protocol() != protocol::TCP || event == Event::Asked;
+        if is_opening && services.published(frontend).is_none() {
+            return Break(Verdict::Drop(drops::NO_BACKEND));
+        }
         return Break(reject_client::<T>(state, tables, from, from.segment, &flow, packet));
     };
     state.connections.track_address(&connection, state.tick);

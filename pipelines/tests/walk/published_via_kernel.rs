@@ -135,6 +135,15 @@ fn connection_keeps_its_network_when_another_takes_the_ports_new_connections() {
     assert!(!outcome.ports().contains(&1));
 }
 
+#[test]
+fn backends_host_does_not_reject_clients_of_a_port_that_it_does_not_know_yet() {
+    let vxlan = bench(70).send(HOST, &request(UDP, b"?")).only(UNDERLAY.0);
+    let mut remote = backend_host(&[(70, 1)]).and(|tables| {
+        tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], [])));
+    });
+    assert!(remote.receive(&vxlan).ports().is_empty());
+}
+
 /// The same port range is published on two host addresses, each with its own backend.
 #[test]
 fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() {
