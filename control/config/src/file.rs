@@ -57,6 +57,18 @@ pub struct Config {
     pub remotes: Vec<Arc<Remote>>,
 }
 
+/// Everything in a configuration file: the [`Config`], and the keys for which that has no fields.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ConfigFile {
+    /// The settings and objects.
+    pub config: Config,
+    /// The routing keys of the file's networks.
+    pub routings: Routings,
+    /// `host.route_swarm_subnets`.
+    pub routes_swarm_subnets: bool,
+}
+
 keys! {
     pub(crate) const ROOT: "the top level", with_reserved: &["dns"];
     struct RootKeys for config: Config;
@@ -99,21 +111,28 @@ impl Config {
     /// Like [`Config::load`], and also returns the routing keys, for which [`Network`] has no
     /// fields.
     pub fn load_with_routing(path: &FilePath) -> Result<(Self, Routings), Report> {
+        ConfigFile::load(path).map(|file| (file.config, file.routings))
+    }
+
+    /// Parses a configuration. `file_name` is used in error messages.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
+        ConfigFile::parse(text, file_name).map(|file| file.config)
+    }
+}
+
+impl ConfigFile {
+    /// Reads the file at `path`. It fails as [`Config::load`] does.
+    pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
         let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
             let advice = "specify a readable file with --config";
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
         })?;
-        Self::parse_with_routing(&text, &name)
+        Self::parse(&text, &name)
     }
 
-    /// Parses a configuration. `file_name` is used in error messages.
-    pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
-        Self::parse_with_routing(text, file_name).map(|(config, _)| config)
-    }
-
-    fn parse_with_routing(text: &str, file_name: &str) -> Result<(Self, Routings), Report> {
+    fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         if text.len() > MAX_FILE_BYTES {
             let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
@@ -130,7 +149,12 @@ impl Config {
             let routings =
                 networks.map(|node| (name_of(node).to_owned(), Routing::from_node(node)));
             let routings = routings.filter(|(_, routing)| *routing != Routing::DEFAULT);
-            return Ok((config, routings.collect()));
+            let routes_swarm_subnets = root.get("host").and_then(|node| {
+                let read = Host::read_route_swarm_subnets;
+                Fields::read(node, Path::default(), &HOST, &mut Vec::new(), read)
+            });
+            let routes_swarm_subnets = routes_swarm_subnets.unwrap_or(true);
+            return Ok(Self { config, routings: routings.collect(), routes_swarm_subnets });
         }
         let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
         Err(Report::at(file_name, text, problems.into_iter().map(locate).collect()))

@@ -51,7 +51,7 @@ pub use device::{Device, Io, Netns};
 pub use document::Path;
 pub use document::report::{Kind, Place, Problem, Report};
 pub use document::values::{is_device, is_name};
-pub use file::{Config, MAX_FILE_BYTES};
+pub use file::{Config, ConfigFile, MAX_FILE_BYTES};
 pub use filter::{FilterError, parse_filter};
 pub use host::cluster::Cluster;
 pub use host::outside::{Firewall, OUTSIDE, Outside};

@@ -1,7 +1,7 @@
 //! Reloading the configuration file, with notifications to systemd.
 
 use base::systemd::tell_systemd;
-use config::Config;
+use config::ConfigFile;
 use model::Change;
 use model::check::unresolved_references;
 use sd_notify::NotifyState;
@@ -41,11 +41,13 @@ pub struct Reloaded {
 impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
-        let (config, routings) = Config::load_with_routing(&self.config_path)?;
+        let ConfigFile { config, routings, routes_swarm_subnets, .. } =
+            ConfigFile::load(&self.config_path)?;
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &config);
         let (changes, skipped) =
             local.apply_config(&mut cluster.state, config, routings, objects)?;
+        local.switch.route_swarm_subnets(routes_swarm_subnets);
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),
             needs_restart: local.host().keys_needing_restart(&local.config().host),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ::keys::Identity;
 use base::descriptors::FdList;
-use config::Config;
+use config::ConfigFile;
 use dataplane::aead::Backend;
 use model::store::Store;
 use switch::Switch;
@@ -51,7 +51,7 @@ impl Daemon {
         sas: &[HandoffSa],
         files: &mut FdList,
     ) -> Result<Self, Error> {
-        let (mut config, routings) = Config::load_with_routing(path)?;
+        let ConfigFile { mut config, routings, routes_swarm_subnets, .. } = ConfigFile::load(path)?;
         inherited.settings.into_iter().for_each(|settings| settings.apply_to(&mut config.host));
         if config.host.requires_aws_lc {
             Backend::choose_aws_lc();
@@ -66,6 +66,7 @@ impl Daemon {
         let mut switch = Switch::start(&config, plane).map_err(Error::Switch)?;
         let (workers, is_cold_start) = (switch.cores().len(), !switch.plane.is_heir());
         switch.manual = StaticSa::load(&config, workers)?;
+        switch.host_network.routes_swarm_subnets = routes_swarm_subnets;
         switch.remember(sas, &inherited.mtus);
         let identity = Identity::open(&config.host.state)?;
         let keys = KeyExchange::start(&identity, workers, inherited.keys)?;

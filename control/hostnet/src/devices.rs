@@ -1,7 +1,8 @@
 //! Gives the networks' devices their addresses, routes, sysctls and neighbour entries.
 //!
 //! IPv4 subnets do not get the kernel's own route, which has link scope: Docker refuses the pool of an IPAM driver if
-//! it overlaps such a route, and heddle's driver offers the subnets of existing networks.
+//! it overlaps such a route, and heddle's driver offers the subnets of existing networks. A device that is
+//! [policy-routed](NetworkDevice::policy_routed) has no route in the main table at all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -10,9 +11,10 @@ use std::net::IpAddr;
 use dataplane::ids::MacAddr;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
+use netdev::netlink::address::Prefix;
 use netdev::netlink::{self, Link, Netlink};
 
-use crate::ruleset::to_prefix;
+use crate::ruleset::{ROUTE_MARK, to_prefix};
 use crate::{NetworkDevice, forwarding};
 
 /// An error in configuring the kernel.
@@ -33,7 +35,12 @@ pub(crate) struct Devices {
     neighbors: BTreeMap<String, BTreeMap<IpAddr, MacAddr>>,
     /// The subnets for which heddle has installed a route. Device addresses outside them belong to the administrator.
     pub(crate) own_subnets: BTreeSet<IpNet>,
+    /// Whether this process has seen that its devices have no marked routes.
+    has_no_marked_routes: bool,
 }
+
+/// The number of routes in all tables, by device and prefix.
+type RouteCounts = HashMap<(Option<u32>, Prefix), usize>;
 
 /// Disables IPv6 on a new TAP, so that it sends nothing until its network has IPv6. Call it before the device is up.
 pub fn prepare_device(name: &str) {
@@ -59,7 +66,12 @@ impl Devices {
         for (index, (address, length)) in netlink.all_addresses()? {
             ips_by_link.entry(index).or_default().extend(IpNet::new(address, length));
         }
-        let mut route_counts = HashMap::<_, usize>::new();
+        let has_marked_routes = desired.iter().any(|device| device.policy_routed.is_some());
+        let uses_marks = has_marked_routes || !self.has_no_marked_routes;
+        if uses_marks {
+            self.remove_marked_routes(&mut netlink, desired, &links, &ips_by_link)?;
+        }
+        let mut route_counts = RouteCounts::new();
         for route in netlink.host_routes()? {
             *route_counts.entry((route.device, route.prefix)).or_default() += 1;
         }
@@ -72,16 +84,10 @@ impl Devices {
             let current_ips = ips_by_link.remove(&link.index).unwrap_or_default();
             let outcome =
                 self.configure_device(&mut netlink, device, link, &current_ips, is_new, has_rules);
-            let outcome = outcome.and_then(|()| {
-                let count = |address: &IpNet| {
-                    route_counts.get(&(Some(link.index), to_prefix(address.trunc())))
-                };
-                let addresses = device.addresses.iter().filter(|address| address.addr().is_ipv4());
-                addresses.filter(|address| count(address) < Some(&2)).try_for_each(|address| {
-                    let subnet = to_prefix(address.trunc());
-                    Ok(netlink.add_subnet_routes(subnet, link.index, address.addr())?)
-                })
-            });
+            // The counts are outdated if the device's addresses have just changed.
+            let counts = Some(&route_counts).filter(|_| !is_new);
+            let outcome =
+                outcome.and_then(|()| add_routes(&mut netlink, device, link.index, counts));
             self.applied
                 .insert(device.name.clone(), (link.index, outcome.is_ok().then(|| device.clone())));
             result = result.and(outcome);
@@ -90,7 +96,45 @@ impl Devices {
             let old_addresses = ips_by_link.remove(&index).unwrap_or_default();
             result = result.and(self.remove_addresses(&mut netlink, index, old_addresses.iter()));
         }
+        if uses_marks {
+            // Without marked routes, a kernel that lacks policy routing is no error.
+            let outcome = netlink.update_mark_rule(ROUTE_MARK);
+            if has_marked_routes {
+                outcome?;
+            }
+        }
+        self.has_no_marked_routes = !has_marked_routes;
         result
+    }
+
+    /// Removes the marked routes that heddle's devices should not have, and the host's address from a device that needs none any more.
+    fn remove_marked_routes(
+        &self,
+        netlink: &mut Netlink,
+        desired: &[NetworkDevice],
+        links: &HashMap<String, Link>,
+        ips_by_link: &HashMap<u32, BTreeSet<IpNet>>,
+    ) -> Result<(), Error> {
+        let mut own_devices: HashMap<_, _> =
+            self.applied.values().map(|(index, _)| (*index, None)).collect();
+        for device in desired {
+            own_devices.extend(links.get(&device.name).map(|link| (link.index, Some(device))));
+        }
+        for (subnet, index) in netlink.marked_routes()? {
+            let Some(device) = own_devices.get(&index) else { continue };
+            let mut gateways = device.iter().flat_map(|device| device.marked_gateways());
+            if gateways.any(|gateway| to_prefix(gateway.trunc()) == subnet) {
+                continue;
+            }
+            netlink.remove_marked_route(subnet, index)?;
+            if device.is_none_or(|device| device.policy_routed.is_none()) {
+                let addresses = ips_by_link.get(&index).into_iter().flatten();
+                for address in addresses.filter(|ip| ip.addr().is_ipv4() && ip.prefix_len() == 32) {
+                    netlink.remove_address(index, to_prefix(*address))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn configure_device(
@@ -113,12 +157,14 @@ impl Devices {
         if is_new {
             set_sysctls(device, has_ipv6, has_rules)?;
         }
-        let stale_addresses = existing.iter().filter(|address| !device.addresses.contains(address));
+        let addresses: Vec<_> =
+            device.assigned_gateways().chain(device.policy_routed.map(IpNet::from)).collect();
+        let stale_addresses = existing.iter().filter(|address| !addresses.contains(address));
         self.remove_addresses(netlink, link.index, stale_addresses)?;
         // Without a link-local address, the kernel cannot solicit neighbours for forwarded packets.
         let link_local = has_ipv6.then(|| IpNet::new_assert(link_local(device.mac).into(), 64));
         for address in
-            device.addresses.iter().chain(&link_local).filter(|address| !existing.contains(address))
+            addresses.iter().chain(&link_local).filter(|address| !existing.contains(address))
         {
             match address {
                 IpNet::V4(_) => {
@@ -189,6 +235,26 @@ impl Devices {
     }
 }
 
+/// Adds the two routes of each IPv4 subnet, unless `counts` shows that they exist.
+fn add_routes(
+    netlink: &mut Netlink,
+    device: &NetworkDevice,
+    index: u32,
+    counts: Option<&RouteCounts>,
+) -> Result<(), Error> {
+    for address in device.addresses.iter().filter(|address| address.addr().is_ipv4()) {
+        let subnet = to_prefix(address.trunc());
+        if counts.and_then(|counts| counts.get(&(Some(index), subnet))) >= Some(&2) {
+            continue;
+        }
+        match device.policy_routed {
+            Some(_) => netlink.add_marked_route(subnet, index)?,
+            None => netlink.add_subnet_routes(subnet, index, address.addr())?,
+        }
+    }
+    Ok(())
+}
+
 /// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached the wrong one.
 fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
     let set_notify = |value| {
@@ -207,6 +273,10 @@ fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::R
     set_sysctl(false, "accept_ra", "0")?;
     // `route_localnet` is needed for published ports at 127.0.0.1. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
     set_sysctl(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
+    if device.policy_routed.is_some() {
+        // The main table routes endpoints' addresses elsewhere, so strict reverse-path filtering would drop their packets.
+        set_sysctl(true, "rp_filter", "2")?;
+    }
     if !device.is_bridge {
         // Answer ARP only for this device's addresses: an endpoint may use the same address as another device of the host.
         set_sysctl(true, "arp_ignore", "1")?;

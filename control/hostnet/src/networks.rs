@@ -32,6 +32,9 @@ pub struct NetworkDevice {
     pub addresses: Vec<IpNet>,
     /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared link, or has no route.
     pub is_on_link: bool,
+    /// Set if the host routes only marked packets to the device's IPv4 subnets. The device then has this address of the host instead of
+    /// the IPv4 `addresses`, which external hosts may have too.
+    pub policy_routed: Option<IpAddr>,
     /// Whether the device is a Linux bridge.
     pub is_bridge: bool,
     /// Whether endpoints may reach only the host itself.
@@ -62,6 +65,7 @@ impl NetworkDevice {
             mac,
             addresses: Vec::new(),
             is_on_link: false,
+            policy_routed: None,
             is_bridge: network.bridge().is_some(),
             is_internal: network.internal,
             is_isolated: network.isolated,
@@ -72,6 +76,18 @@ impl NetworkDevice {
     pub(crate) fn subnets(&self, is_v4: bool) -> impl Iterator<Item = IpNet> {
         let subnets = self.addresses.iter().map(IpNet::trunc);
         subnets.filter(move |subnet| subnet.addr().is_ipv4() == is_v4)
+    }
+
+    /// The gateway's addresses in the subnets to which only marked packets are routed.
+    pub(crate) fn marked_gateways(&self) -> impl Iterator<Item = IpNet> {
+        let addresses = self.addresses.iter().copied().filter(|address| address.addr().is_ipv4());
+        addresses.filter(|_| self.policy_routed.is_some())
+    }
+
+    /// The gateway's addresses that the device has.
+    pub(crate) fn assigned_gateways(&self) -> impl Iterator<Item = IpNet> {
+        let addresses = self.addresses.iter().copied();
+        addresses.filter(|address| address.addr().is_ipv6() || self.policy_routed.is_none())
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
@@ -94,6 +110,11 @@ impl Networks {
     /// The on-link device whose subnet contains `address`.
     pub fn device_of(&self, address: IpAddr) -> Option<&NetworkDevice> {
         self.on_link().find(|device| device.contains(address))
+    }
+
+    /// The gateway's addresses in all subnets to which only marked packets are routed.
+    pub(crate) fn marked_gateways(&self) -> impl Iterator<Item = IpNet> {
+        self.on_link().flat_map(NetworkDevice::marked_gateways)
     }
 
     /// The DNAT target of a new connection to a local address.

@@ -136,7 +136,8 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          [host]\n\
          docker      = \"/run/docker/plugins/heddle.sock\"\n\
          swarm       = \"/run/docker.sock\"\n\
-         swarm_setup = true\n\n\
+         swarm_setup = true\n\
+         route_swarm_subnets = false\n\n\
          [cluster]\n\
          port = 7950\n\
          {network_toml}{UNDERLAY_TOML}"

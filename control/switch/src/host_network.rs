@@ -4,6 +4,7 @@
 mod neighbors;
 mod networks;
 mod setup;
+mod swarm_subnets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +34,8 @@ const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub struct HostNetwork {
     /// The `[outside]` section of the configuration. A new value takes effect when the next plan is applied.
     pub settings: Outside,
+    /// `host.route_swarm_subnets`. Once a plan is applied, change it with [`Switch::route_swarm_subnets`].
+    pub routes_swarm_subnets: bool,
     pub(crate) host: Host,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
@@ -51,7 +54,7 @@ struct HostDevices {
 
 impl HostNetwork {
     pub(crate) fn open(state: &Path, settings: Outside) -> Self {
-        Self { settings, host: Host::open(state), ..Self::default() }
+        Self { settings, routes_swarm_subnets: true, host: Host::open(state), ..Self::default() }
     }
 
     /// Why the host has no route to a subnet of a network, if it should have one.
@@ -87,7 +90,8 @@ impl HostNetwork {
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
     pub fn follow(&mut self, model: &Model, has_devices: bool) {
-        self.apply(desired_setup(model, &self.settings, self.routes(), |_| true), has_devices);
+        let desired = desired_setup(model, &self.settings, self.routes(), |_| true);
+        self.apply(model, desired, has_devices);
     }
 
     /// Applies the current setup again.
@@ -141,9 +145,12 @@ impl HostNetwork {
         HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
     }
 
-    fn apply(&mut self, desired: Option<(Setup, Networks)>, has_devices: bool) {
+    fn apply(&mut self, model: &Model, desired: Option<(Setup, Networks)>, has_devices: bool) {
         match desired {
-            Some((setup, networks)) if has_devices => self.host.apply_networks(setup, networks),
+            Some((setup, mut networks)) if has_devices => {
+                self.set_policy_routing(model, &mut networks);
+                self.host.apply_networks(setup, networks);
+            }
             Some(_) => self.host.suspend(),
             None => self.host.release(),
         }
@@ -205,7 +212,7 @@ impl HostUpdater<'_> {
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
-            self.ports.reservations.set_forwards(forwards);
+            self.ports.reservations.set_forwards(self.host_network.for_proxy(model, forwards));
             self.choose_xdp_ports(model);
         }
     }
@@ -250,7 +257,7 @@ impl HostUpdater<'_> {
             (setup, networks)
         });
         self.host_network.devices = devices;
-        self.host_network.apply(setup, has_devices);
+        self.host_network.apply(model, setup, has_devices);
     }
 
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.
@@ -281,10 +288,13 @@ impl HostUpdater<'_> {
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
         self.host_network.host.end_handover();
-        self.ports
-            .reservations
-            .set_forwards(networks::port_forwards(model, self.host_network.routes()));
+        self.update_proxy(model);
         Ok(())
+    }
+
+    fn update_proxy(&mut self, model: &Model) {
+        let forwards = networks::port_forwards(model, self.host_network.routes());
+        self.ports.reservations.set_forwards(self.host_network.for_proxy(model, forwards));
     }
 
     fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {

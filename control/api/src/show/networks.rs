@@ -90,7 +90,10 @@ impl View {
                     .conflict(name, subnet.prefix)
                     .map(|reason| format!("no: {reason}"));
                 let route = host_network.has_route(name, subnet.prefix).then(|| "yes".to_owned());
-                subnet_row.host_route = route.or(conflict);
+                let policy = host_network.is_policy_routed(model, name, subnet.prefix).then(|| {
+                    "no: the swarm chose it, and `host.route_swarm_subnets` is false".to_owned()
+                });
+                subnet_row.host_route = policy.or(route).or(conflict);
             }
             row
         });

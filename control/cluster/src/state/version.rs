@@ -13,7 +13,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
-//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and the marks of swarm networks in the catalog |
+//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and the marks of swarm networks in the catalog; the network keys `swarm` and `swarm_subnet` |
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,9 @@ pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
 
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
+
+/// The version since which hosts know the keys `swarm` and `swarm_subnet`. An older host cannot join a network that has one.
+pub const SWARM_KEYS_VERSION: u32 = 3;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
@@ -53,6 +56,9 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
+    if sets_swarm_keys(op) {
+        return SWARM_KEYS_VERSION;
+    }
     if let Some(change) = CatalogChange::from_request(op) {
         return change.min_version();
     }
@@ -67,6 +73,20 @@ fn min_version_for_op(op: &AllocRequest) -> u32 {
         | AllocRequest::Publish { .. }
         | AllocRequest::Unpublish { .. } => 1,
     }
+}
+
+fn sets_swarm_keys(op: &AllocRequest) -> bool {
+    match (CatalogChange::from_request(op), op) {
+        (Some(CatalogChange::UpdateNetwork { settings, .. }), _) => has_swarm_keys(&settings),
+        (None, AllocRequest::CreateNetwork { settings, .. }) => has_swarm_keys(settings),
+        _ => false,
+    }
+}
+
+/// Whether a network's settings, as JSON text, have a key that needs [`SWARM_KEYS_VERSION`].
+pub fn has_swarm_keys(settings: &str) -> bool {
+    let settings: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
+    ["swarm", "swarm_subnet"].iter().any(|key| settings.get(key).is_some())
 }
 
 fn min_version_for_change(change: &Change) -> u32 {

@@ -102,6 +102,9 @@ keys! {
     /// Install the plug-in heddle:swarm in that engine, and [form the
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
+    /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup` writes,
+    /// the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
+    route_swarm_subnets: bool = BOOLEAN, default: true;
     /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../SECURITY.md#cryptography)
     /// on processors with VAES, if it passes a self-test, and otherwise AWS-LC.
     crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
@@ -172,7 +175,13 @@ impl Host {
         if host.swarm_setup && !fields.has("swarm") {
             fields.forbid(&["swarm_setup"], "without `swarm`", "with `swarm`, the engine's socket");
         }
+        // This only validates the key: `ConfigFile` has its value.
+        Self::read_route_swarm_subnets(fields);
         host
+    }
+
+    pub(crate) fn read_route_swarm_subnets(fields: &mut Fields<'_>) -> bool {
+        fields.get(HostKeys::route_swarm_subnets)
     }
 }
 

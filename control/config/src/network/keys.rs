@@ -23,7 +23,7 @@ use crate::document::{Format, Table, integer, keys, list, map, table};
 use crate::text;
 use crate::units::Interval;
 
-// `Routing::add_to_json` serializes the NAT and gateway mode keys, because `Network` has no fields for them.
+// `Routing::add_to_json` serializes the NAT, gateway mode and swarm keys, because `Network` has no fields for them.
 keys! {
     /// The keys of `[[network]]`.
     pub const NETWORK: "[[network]]";
@@ -77,6 +77,12 @@ keys! {
     masquerade: bool = BOOLEAN, default: true;
     /// Address to translate to, one per IP version. Defaults to that of the output device.
     snat: IpAddr = list(&ADDRESS);
+    /// ID of the Docker swarm that the network belongs to. heddle sets it, and removes the network
+    /// when that swarm no longer lists it.
+    swarm: String = NAME;
+    /// Whether the swarm chose the subnet, so that `host.route_swarm_subnets` applies. heddle
+    /// sets it.
+    swarm_subnet: bool = BOOLEAN, default: false;
     /// Part of each subnet from which addresses are allocated. Defaults to the whole subnet.
     ip_range: IpNet = list(&IP_PREFIX),
         json: text::strings(network.subnets.iter().map(|subnet| subnet.range));

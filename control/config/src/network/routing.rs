@@ -10,13 +10,15 @@ use crate::document::{Fields, Node, Path, keywords};
 /// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
 
-/// A network's NAT and gateway mode settings, which affect only the host's kernel.
+/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to a Docker swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
     gateway_modes: [GatewayMode; 2],
     masquerade: bool,
     snat: Vec<IpAddr>,
+    swarm: Option<String>,
+    is_swarm_subnet: bool,
 }
 
 /// How external hosts reach a network's endpoints.
@@ -45,8 +47,13 @@ const MODE_KEYS: [&str; 2] = [Keys::gateway_mode.spec.name, Keys::gateway_mode6.
 
 impl Routing {
     /// The default settings: gateway mode `nat`, with masquerading and no explicit SNAT address.
-    pub const DEFAULT: Self =
-        Self { gateway_modes: [GatewayMode::Nat; 2], masquerade: true, snat: Vec::new() };
+    pub const DEFAULT: Self = Self {
+        gateway_modes: [GatewayMode::Nat; 2],
+        masquerade: true,
+        snat: Vec::new(),
+        swarm: None,
+        is_swarm_subnet: false,
+    };
 
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
         let routing = Self::read(fields);
@@ -60,6 +67,9 @@ impl Routing {
                 _ => continue,
             };
             fields.conflict(key, format!("\"{mode}\""), expected);
+        }
+        if routing.is_swarm_subnet && network.parent.is_some() {
+            fields.conflict("swarm_subnet", true, "a network without `parent` and `bridge`");
         }
         for (index, address) in routing.snat.iter().enumerate() {
             let is_v4 = address.is_ipv4();
@@ -92,7 +102,14 @@ impl Routing {
             gateway_modes: [fields.get(Keys::gateway_mode), fields.get(Keys::gateway_mode6)],
             masquerade: fields.get(Keys::masquerade),
             snat: fields.list(Keys::snat),
+            swarm: fields.explicit(Keys::swarm),
+            is_swarm_subnet: fields.get(Keys::swarm_subnet),
         }
+    }
+
+    /// Whether a Docker swarm chose the network's subnet, and no user did.
+    pub fn is_swarm_subnet(&self) -> bool {
+        self.is_swarm_subnet
     }
 
     /// The gateway mode for IPv4 or IPv6.
@@ -123,6 +140,12 @@ impl Routing {
         if !self.snat.is_empty() {
             json[Keys::snat.spec.name] = self.snat.iter().map(ToString::to_string).collect();
         }
+        if let Some(swarm) = &self.swarm {
+            json[Keys::swarm.spec.name] = swarm.as_str().into();
+        }
+        if self.is_swarm_subnet {
+            json[Keys::swarm_subnet.spec.name] = true.into();
+        }
     }
 }
 
@@ -137,8 +160,7 @@ mod tests {
 
     #[test]
     fn nat_and_gateway_mode_settings_round_trip_through_json() {
-        let settings =
-            json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"] });
+        let settings = json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"], "swarm": "s1", "swarm_subnet": true });
         let mut json = Network::from_json(body(settings.clone())).unwrap().to_json();
         assert_eq!(Routing::from_json(json.clone()), Routing::DEFAULT);
         let routing = Routing::from_json(body(settings));

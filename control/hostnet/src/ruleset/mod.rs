@@ -2,6 +2,7 @@
 //! them to administrators.
 
 mod guard;
+mod marks;
 mod published;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,6 +18,7 @@ use netdev::netlink::nftables::{
 
 use crate::{Forward, NetworkDevice, Networks, Setup};
 pub(crate) use guard::{guard_name, guard_table};
+pub(crate) use marks::ROUTE_MARK;
 use published::PublishedRules;
 
 /// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port that its swarm also publishes.
@@ -94,8 +96,9 @@ impl Sets {
 pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
     let mut sets =
         Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true)))]);
-    let PublishedRules { prerouting, output, mut input, mut postrouting } =
+    let PublishedRules { mut prerouting, output, mut input, mut postrouting } =
         PublishedRules::of(setup, networks, &mut sets);
+    prerouting.extend(marks::gateway_dnat(networks));
     let snat_sets = sets.add_snat_subnets(networks);
     // Accept connections from external hosts into a network early, since no later rule translates them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
@@ -104,6 +107,7 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
     // Put the rules for the most frequent connections first.
     postrouting
         .splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, networks, &snat_sets)));
+    postrouting.splice(..0, marks::client_snat(setup, networks, &mut sets));
     postrouting.extend(shared_link_snat(setup));
     // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
@@ -118,6 +122,7 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
         new_chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
         new_chain("input", ChainKind::Filter, Hook::Input, FILTER_PRIO, input),
     ];
+    chains.extend(marks::chains(networks, &mut sets));
     chains.retain(|chain| !chain.rules.is_empty());
     let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
     TableWithSets { table, sets: sets.0 }
@@ -152,11 +157,12 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
     let internal_set =
         sets.add("internal", Set::Devices(device_names(networks, |device| device.is_internal)));
-    let mut rules = vec![
+    let mut rules = Vec::from_iter(marks::drop_misrouted(networks, sets));
+    rules.extend([
         Rule::new([ESTABLISHED], Action::Accept),
         accept().if_in(Key::InputAndOutput, &hairpin_set),
         drop().if_in(Key::Input, &internal_set),
-    ];
+    ]);
     let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
     let drop_subnet = |subnet| Rule::new([input(), Match::Source(to_prefix(subnet))], Action::Drop);
     rules.extend(internal_subnets.map(|subnet| drop_subnet(subnet.prefix)));

@@ -7,7 +7,10 @@ use std::ops::RangeInclusive;
 use dataplane::wire::protocol::{TCP, UDP};
 use netdev::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 
-use super::{DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, to_prefix};
+use super::marks::MarkedGateways;
+use super::{
+    DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, marks, to_prefix,
+};
 use crate::{Forward, Networks, Setup};
 
 /// A published port range longer than this gets its own DNAT rule instead of one map element per port, if DNAT keeps its port numbers.
@@ -36,13 +39,15 @@ struct GroupKey {
     is_v4: bool,
     /// The DNAT address of the whole group, if DNAT keeps the port numbers. With `None`, each port's target is in an nftables map.
     dnat_ip: Option<IpAddr>,
+    /// Whether only marked packets are routed to the targets.
+    needs_mark: bool,
 }
 
 impl PublishedRules {
     pub(super) fn of(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Self {
         let mut rules =
             Self { input: internal_client_rules(setup, networks, sets), ..Self::default() };
-        let groups = group_ports(&networks.forwards);
+        let groups = group_ports(networks);
         if groups.is_empty() && setup.redirected.is_empty() {
             return rules;
         }
@@ -67,28 +72,47 @@ impl PublishedRules {
                 sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| to_prefix(to.ip().into()));
             sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
         });
+        let gateways = MarkedGateways::of(networks, sets);
         for (key, group) in groups {
-            rules.add(setup, sets, key, group, &target_sets[usize::from(!key.is_v4)]);
+            let targets = &target_sets[usize::from(!key.is_v4)];
+            rules.add(setup, sets, key, group, targets, gateways.as_ref());
         }
         rules
     }
 
-    fn add(&mut self, setup: &Setup, sets: &mut Sets, key: GroupKey, group: Group, targets: &str) {
-        let GroupKey { protocol, address, is_v4, dnat_ip } = key;
+    fn add(
+        &mut self,
+        setup: &Setup,
+        sets: &mut Sets,
+        key: GroupKey,
+        group: Group,
+        targets: &str,
+        gateways: Option<&MarkedGateways>,
+    ) {
+        let GroupKey { protocol, address, is_v4, dnat_ip, needs_mark } = key;
         let ports = sets.add("published", Set::Ports(group.ports));
         let port_match = Match::DestinationPortIn(ports.clone());
         let conditions =
             [match_daddr(address, is_v4), Match::Protocol(protocol), port_match, Match::ToLocal];
-        let dnat = match dnat_ip {
-            Some(target) => Rule::new(conditions.clone(), Action::Dnat(target)),
-            None => {
-                let dnat_map =
-                    sets.add("dnat", Set::Sockets(is_v4, group.sockets.into_iter().collect()));
-                Rule::dnat_by_port(conditions.clone(), &dnat_map, is_v4)
-            }
+        let dnat_map = dnat_ip
+            .is_none()
+            .then(|| sets.add("dnat", Set::Sockets(is_v4, group.sockets.into_iter().collect())));
+        let dnat = |conditions: &[Match]| {
+            let conditions = conditions.iter().cloned();
+            let rule = match dnat_ip {
+                Some(target) => Rule::new(conditions, Action::Dnat(target)),
+                None => {
+                    Rule::dnat_by_port(conditions, dnat_map.as_deref().unwrap_or_default(), is_v4)
+                }
+            };
+            if needs_mark { marks::mark_dnat(rule) } else { rule }
         };
-        self.prerouting.push(dnat.clone());
-        self.output.push(dnat);
+        self.prerouting.push(dnat(&conditions));
+        self.output.push(dnat(&conditions));
+        if let Some(gateways) = gateways.filter(|_| is_v4 && address.is_none()) {
+            let [port_conditions @ .., _to_local] = &conditions;
+            self.prerouting.push(gateways.restrict(dnat(port_conditions)));
+        }
         // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes it. Drop
         // the flow's packets meanwhile, since a reply from the userland proxy would recreate the entry.
         self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
@@ -110,16 +134,19 @@ impl PublishedRules {
     }
 }
 
-fn group_ports(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
+fn group_ports(networks: &Networks) -> BTreeMap<GroupKey, Group> {
     let mut groups = BTreeMap::<_, Group>::new();
-    for forward @ Forward { publication, .. } in forwards {
+    let marked_subnets: Vec<_> = networks.marked_gateways().collect();
+    for forward @ Forward { publication, .. } in &networks.forwards {
         let address = publication.address.filter(|address| !address.is_unspecified());
         for socket in forward.dnat_sockets() {
             let keeps_ports = publication.targets.contains(&socket.ip())
                 || socket.port() == *publication.ports.start()
                     && publication.ports.len() > MAX_MAPPED_RANGE;
             let (is_v4, dnat_ip) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
-            let key = GroupKey { protocol: publication.protocol, address, is_v4, dnat_ip };
+            let needs_mark = marked_subnets.iter().any(|subnet| subnet.contains(&socket.ip()));
+            let key =
+                GroupKey { protocol: publication.protocol, address, is_v4, dnat_ip, needs_mark };
             let group = groups.entry(key).or_default();
             group.ports.push(publication.ports.clone());
             if !keeps_ports {

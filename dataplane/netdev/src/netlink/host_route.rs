@@ -95,7 +95,7 @@ fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
     [main, fallback]
 }
 
-fn to_host_route(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
+pub(super) fn to_host_route(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
     let mut host_route =
         HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };

@@ -9,6 +9,7 @@ pub mod address;
 pub mod conntrack;
 pub mod host_route;
 pub mod link;
+mod mark_route;
 pub mod monitor;
 pub mod neighbor;
 pub mod netdev;

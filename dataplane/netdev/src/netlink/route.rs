@@ -13,6 +13,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{Prefix, address_family};
+use super::mark_route::MARK_TABLE;
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, paths};
 #[doc(hidden)]
@@ -187,7 +188,8 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     }
     // Skip multicast routing rules, which the dump also contains.
     let is_unicast = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
-    is_unicast && !DEFAULT_RULES.contains(&(priority, table))
+    // heddle's own rule applies only to packets that the kernel sends into a network.
+    is_unicast && table != MARK_TABLE && !DEFAULT_RULES.contains(&(priority, table))
 }
 
 /// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.

@@ -13,7 +13,7 @@ pub use super::netfilter::Attributes;
 use super::netfilter::{ANY_FAMILY, INET, Message, text};
 use super::{Context, Error, Netlink};
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
-pub use rule::{Action, Key, Match, Rule, state, status};
+pub use rule::{Action, Key, Mark, Match, Rule, state, status};
 pub use set::Set;
 pub use table::{Chain, ChainKind, Hook, Table};
 

@@ -104,6 +104,34 @@ pub enum Key {
     OriginalPort,
 }
 
+/// A 32-bit mark, whose bits a rule can test and set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mark {
+    /// The packet's mark, which policy rules can match.
+    Packet,
+    /// The mark of the packet's conntrack entry.
+    Connection,
+}
+
+impl Mark {
+    /// Loads the mark into register 1. Its key is 3 both as `NFT_META_MARK` and as `NFT_CT_MARK`.
+    fn load(self) -> Vec<u8> {
+        match self {
+            Self::Packet => load_meta(REG_1, 3),
+            Self::Connection => numeric_expr("ct", &[(1, REG_1), (2, 3)]),
+        }
+    }
+
+    /// Stores register 1 as the mark.
+    fn store(self) -> Vec<u8> {
+        match self {
+            Self::Packet => numeric_expr("meta", &[(2, 3), (3, REG_1)]),
+            Self::Connection => numeric_expr("ct", &[(2, 3), (4, REG_1)]),
+        }
+    }
+}
+
 /// An nftables rule: match conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
@@ -165,6 +193,22 @@ impl Rule {
         let insert_pair = expression("dynset", &[text(1, set), u32_attr(3, 0), u32_attr(4, REG_1)]);
         self.conditions.extend([load_meta(REG_1, 6), load_meta(REG_2, 6), insert_pair]);
         self.if_in(Key::InputAndOutput, set)
+    }
+
+    /// Restricts the rule to packets whose `mark` has one of `bits`.
+    #[must_use]
+    pub fn if_marked(mut self, mark: Mark, bits: u32) -> Self {
+        let test = [mark.load(), mask_expr(&bits.to_ne_bytes()), cmp_expr(&[0; 4], false)];
+        self.conditions.extend(test);
+        self
+    }
+
+    /// Makes the rule set `bits` in `mark` before its action. The mark's other bits stay.
+    #[must_use]
+    pub fn marking(mut self, mark: Mark, bits: u32) -> Self {
+        let set_bits = bitwise_expr(&(!bits).to_ne_bytes(), &bits.to_ne_bytes());
+        self.action.splice(..0, [mark.load(), set_bits, mark.store()]);
+        self
     }
 
     fn with_lookup(mut self, key: Key, set: &str, must_match: bool) -> Self {
@@ -328,8 +372,14 @@ fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
 }
 
 fn mask_expr(bits: &[u8]) -> Vec<u8> {
-    let length = u32_attr(3, u32::try_from(bits.len()).unwrap_or_default());
-    let (and, xor) = (data_attribute(4, bits), data_attribute(5, &vec![0; bits.len()]));
+    bitwise_expr(bits, &vec![0; bits.len()])
+}
+
+/// Replaces register 1 with `(register & and) ^ xor`.
+fn bitwise_expr(and: &[u8], xor: &[u8]) -> Vec<u8> {
+    let length = u32_attr(3, u32::try_from(and.len()).unwrap_or_default());
+    let and = data_attribute(4, and);
+    let xor = data_attribute(5, xor);
     expression("bitwise", &[u32_attr(1, REG_1), u32_attr(2, REG_1), length, and, xor])
 }
 

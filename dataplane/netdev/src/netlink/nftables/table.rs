@@ -41,7 +41,7 @@ pub struct Chain {
 /// The type of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
-    /// A filter chain, which processes every packet.
+    /// A filter chain, which processes every packet. In the output hook it has the type `route`, so a changed mark changes the route.
     Filter,
     /// A NAT chain, which processes only the first packet of each connection.
     Nat,
@@ -84,10 +84,14 @@ impl Table {
             }
         }
         for Chain { name, kind, hook, priority, rules } in &self.chains {
+            let kind = match (kind, hook) {
+                (ChainKind::Nat, _) => "nat",
+                (ChainKind::Filter, Hook::Output) => "route",
+                (ChainKind::Filter, _) => "filter",
+            };
             let hook =
                 nested(4, &[u32_attr(1, *hook as u32), u32_attr(2, priority.cast_unsigned())]);
-            let kind = text(7, if *kind == ChainKind::Nat { "nat" } else { "filter" });
-            messages.push(message(NEW_CHAIN, &[text(3, name), hook, kind]));
+            messages.push(message(NEW_CHAIN, &[text(3, name), hook, text(7, kind)]));
             let rule_message = |rule: &Rule| message(NEW_RULE, &[text(2, name), rule.encode()]);
             messages.extend(rules.iter().map(rule_message));
         }

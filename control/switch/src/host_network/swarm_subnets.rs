@@ -1,0 +1,67 @@
+//! Keeps the subnets that a Docker swarm chose out of the host's main routing table, unless `host.route_swarm_subnets` is set.
+
+use std::net::{IpAddr, SocketAddr};
+
+use config::{Firewall, OUTSIDE, Routing};
+use hostnet::{Forward, Networks};
+use ipnet::IpNet;
+use model::Model;
+
+use super::HostNetwork;
+use crate::Switch;
+
+impl Switch {
+    /// Applies a new value of `host.route_swarm_subnets`.
+    pub fn route_swarm_subnets(&mut self, is_enabled: bool) {
+        self.host_network.routes_swarm_subnets = is_enabled;
+        let mut updater = self.host_updater();
+        updater.update_proxy(updater.model);
+        updater.apply();
+    }
+}
+
+impl HostNetwork {
+    /// Whether the host routes only replies and clients of published ports to a subnet of a network.
+    pub fn is_policy_routed(&self, model: &Model, network: &str, prefix: IpNet) -> bool {
+        prefix.addr().is_ipv4()
+            && self.uses_marks(model.routing(network))
+            && self.routes().uses_host_port(model, network)
+            && self.has_route(network, prefix)
+    }
+
+    pub(super) fn set_policy_routing(&self, model: &Model, networks: &mut Networks) {
+        let link_ips = model.endpoints.get(OUTSIDE).into_iter().flat_map(|port| &port.addresses);
+        let host_ip = link_ips.map(IpNet::addr).find(IpAddr::is_ipv4);
+        for device in &mut networks.devices {
+            let has_ipv4 = device.addresses.iter().any(|address| address.addr().is_ipv4());
+            if device.is_on_link && has_ipv4 && self.uses_marks(&device.routing) {
+                device.policy_routed = host_ip;
+            }
+        }
+    }
+
+    /// Replaces the targets that the proxy's own connections cannot reach by their placeholders on the shared link.
+    pub(super) fn for_proxy(&self, model: &Model, mut forwards: Vec<Forward>) -> Vec<Forward> {
+        let routed = self.host.choice().routed.iter();
+        let subnets: Vec<_> =
+            routed.filter(|(prefix, name)| self.is_policy_routed(model, name, **prefix)).collect();
+        for Forward { publication, sockets, .. } in &mut forwards {
+            let Some(placeholder) = publication.targets.iter().find(|ip| ip.is_ipv4()) else {
+                continue;
+            };
+            for socket in sockets {
+                if subnets.iter().any(|(prefix, _)| prefix.contains(&socket.ip())) {
+                    *socket = SocketAddr::new(*placeholder, *publication.ports.start());
+                }
+            }
+        }
+        forwards
+    }
+
+    /// Packets are marked by heddle's nftables rules, so without those a subnet needs the main table.
+    fn uses_marks(&self, routing: &Routing) -> bool {
+        routing.is_swarm_subnet()
+            && !self.routes_swarm_subnets
+            && self.settings.firewall != Firewall::Off
+    }
+}
