@@ -55,6 +55,9 @@ impl Daemon {
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
         kind.validate(&mut body)?;
         self.cluster.join_network(&mut self.local, &body)?;
+        if kind == Kind::Endpoint {
+            self.cluster.state.claim_ipv6(&mut self.local, &body)?;
+        }
         let shared = self.cluster.shared();
         if kind == Kind::Service {
             shared.allocate_vip(&self.local, &mut body)?;

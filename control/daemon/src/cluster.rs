@@ -29,6 +29,7 @@ mod record_cache;
 mod services;
 pub(crate) mod state;
 pub(crate) mod swarm;
+mod swarm_ipv6;
 mod swarm_node;
 pub(crate) mod tasks;
 mod tunnels;

@@ -138,7 +138,10 @@ fn check_swarm_enrolment(nodes: &[SwarmNode], health: &Health) -> Check {
     )
 }
 
-async fn get_json<T: DeserializeOwned>(engine: &AsyncClient, path: &str) -> Result<T, String> {
+pub(crate) async fn get_json<T: DeserializeOwned>(
+    engine: &AsyncClient,
+    path: &str,
+) -> Result<T, String> {
     if !engine.is_listening().await {
         return Err("Docker is not running, or this user may not use its socket".to_owned());
     }

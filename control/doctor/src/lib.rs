@@ -10,6 +10,7 @@
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
 //! | `spoofing`, `docker_networks` | endpoints whose packets anti-spoofing drops; separate Docker networks with one subnet |
+//! | `swarm_networks` | a swarm's networks that heddle does not serve, and the host's routes to the others |
 //! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
 #![forbid(unsafe_code)]
 
@@ -27,6 +28,7 @@ mod report;
 mod resolvers;
 mod setup;
 mod spoofing;
+mod swarm_networks;
 
 use std::io;
 use std::time::Duration;
@@ -40,6 +42,7 @@ pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};
 pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
 pub use spoofing::SpoofingEndpoint;
+pub use swarm_networks::check_swarm_networks;
 
 /// The timeout of each TCP connection attempt and DNS query. They all run concurrently.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

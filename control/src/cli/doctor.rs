@@ -97,6 +97,9 @@ fn query_daemon(
     checks.extend(unserved);
     checks.extend(check_node(fetch_node(&client)));
     checks.extend(doctor::check_docker_networks(&client)?);
+    if let Ok(node) = fetch_node(&client) {
+        checks.extend(doctor::check_swarm_networks(&client, &node)?);
+    }
     let paths = probe_paths(&client).map_err(|error| format!("cannot send probes: {error}"));
     Ok(Some((setup, Daemon::Running(paths))))
 }

@@ -9,6 +9,7 @@ use model::{Desired, Model, Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
 use super::state::ClusterState;
+use super::swarm_ipv6;
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
@@ -125,7 +126,9 @@ impl Topology {
             let mut records =
                 records.filter(|record| state.hosts.should_import(model, *host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
-                let network = &network_with_vni(model, *vni)?.spec.name;
+                let network = network_with_vni(model, *vni)?;
+                let addresses = swarm_ipv6::unclaimed(model, state, network, mac, addresses);
+                let network = &network.spec.name;
                 let mut body =
                     json!({ "name": name, "network": network, "peer": member.name, "mac": mac });
                 let list_fields = [("address", json!(addresses)), ("aliases", json!(aliases))];

@@ -89,10 +89,14 @@ impl ClusterState {
     /// Whether Docker swarm assigned an endpoint's addresses, in which case the cluster must not allocate them. Two sources are checked:
     /// the catalog may not have a new task's service yet, and the plug-in's reports are lost at a restart.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
-        let mut services = self.shared.catalog.services_in(&endpoint.network);
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()
-            && (self.swarm.swarm_networks.contains(&endpoint.network)
-                || services.any(|service| service.swarm.is_some()))
+            && self.has_swarm_addresses(&endpoint.network)
+    }
+
+    pub(super) fn has_swarm_addresses(&self, network: &str) -> bool {
+        let mut services = self.shared.catalog.services_in(network);
+        self.swarm.swarm_networks.contains(network)
+            || services.any(|service| service.swarm.is_some())
     }
 }

@@ -123,7 +123,7 @@ impl Driver {
             "IpamDriver.ReleaseAddress" => json!(self.release_address(&from_value(body)?).await?),
             "NetworkDriver.AllocateNetwork" => json!(self.allocate(from_value(body)?).await?),
             "NetworkDriver.FreeNetwork" => json!(self.free_network(&from_value(body)?)?),
-            "NetworkDriver.CreateNetwork" => json!(self.create_network(&from_value(body)?).await?),
+            "NetworkDriver.CreateNetwork" => json!(self.create_network(from_value(body)?).await?),
             "NetworkDriver.DeleteNetwork" => json!(self.delete_network(&from_value(body)?).await?),
             "NetworkDriver.CreateEndpoint" => {
                 json!(self.create_endpoint(&from_value(body)?).await?)
@@ -151,10 +151,11 @@ impl Driver {
         Ok(Some(if reply.is_null() { json!({}) } else { reply }))
     }
 
-    async fn create_network(&self, request: &CreateNetwork) -> Result<()> {
+    async fn create_network(&self, request: CreateNetwork) -> Result<()> {
         if self.scope == Scope::Swarm {
             return self.create_swarm_network(request).await;
         }
+        let request = &request;
         self.created_networks.borrow_mut().insert(request.network.clone());
         let mut subnets = request.v4.iter().chain(&request.v6).flatten();
         if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {

@@ -13,7 +13,7 @@ use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
 use super::error::{DriverError, Result};
 use super::message::{EndpointRequest, Interface, PortBinding};
 use super::orphans::is_unattached;
-use super::reply::{CreatedEndpoint, CreatedInterface, JoinReply};
+use super::reply::{CreatedEndpoint, CreatedInterface, JoinReply, StaticRoute};
 use super::state::Entry;
 use super::swarm::Scope;
 use super::{ifname, options};
@@ -29,10 +29,16 @@ impl Driver {
         let Interface { address, address_v6, mac_address } =
             request.interface.as_ref().unwrap_or(&empty_interface);
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
-        let nets: Vec<IpNet> = nets.collect();
+        let mut nets: Vec<IpNet> = nets.collect();
         self.prepare_network(&request.network).await?;
         self.restore_entry(&request.network, &nets)?;
         let entry = self.network_entry(request)?;
+        if self.scope == Scope::Swarm && !address_v6.is_empty() {
+            // In a network without an IPv6 subnet, the address is from a prefix that only this engine knows.
+            let subnets = self.api().await.network(&entry.name).await?.unwrap_or_default().subnets;
+            let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+            nets.retain(|net| has_ipv6 || net.addr().is_ipv4());
+        }
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
         let device = device_name(&request.endpoint);
@@ -116,11 +122,20 @@ impl Driver {
         next_hops.retain(|hop| {
             !network.internal && endpoint.address.iter().any(|net| net.contains(hop))
         });
+        // As on Docker's overlay, a container reaches all IPv4 subnets of a swarm network, whatever its default route is.
+        let is_other_subnet = |subnet: &&IpNet| {
+            subnet.addr().is_ipv4()
+                && !endpoint.address.iter().any(|net| subnet.contains(&net.addr()))
+        };
+        let subnets = network.subnets.iter().filter(|_| self.scope == Scope::Swarm);
+        let static_routes =
+            subnets.filter(is_other_subnet).copied().map(StaticRoute::on_link).collect();
         let ifname = self.ifnames.borrow().get(&name).cloned();
         Ok(JoinReply {
             interface_name: ifname::reply(&request.endpoint, ifname, device_prefix.as_deref()),
             // Without this flag, Docker attaches containers that have no default gateway to its own bridge as well.
             disable_gateway_service: true,
+            static_routes,
             gateway: next_hops.iter().find(|hop| hop.is_ipv4()).copied(),
             gateway_v6: next_hops.iter().find(|hop| hop.is_ipv6()).copied(),
         })

@@ -137,6 +137,15 @@ pub(super) struct Network {
     pub(super) driver: String,
     pub(super) internal: bool,
     pub(super) options: Option<NetworkOptions>,
+    #[serde(rename = "EnableIPv6")]
+    pub(super) has_ipv6: bool,
+}
+
+impl Network {
+    /// The name of heddle's network; `None` if the network has another driver, or is not allocated yet.
+    pub(super) fn heddle_name(&self) -> Option<&String> {
+        self.options.as_ref()?.name.as_ref().filter(|_| self.driver != "overlay")
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -170,6 +179,8 @@ struct IpamPool {
 pub(super) struct NetworkOptions {
     /// The name of heddle's network, as returned by `AllocateNetwork`.
     pub(super) name: Option<String>,
+    pub(super) anti_spoof: Option<String>,
+    pub(super) host_route: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -45,8 +45,10 @@ pub(super) enum DriverError {
     NetworkGone(String),
     #[error("network `{0}` is not internal; to create an internal one, use --ipam-opt internal")]
     NotInternal(String),
-    #[error("use `--opt internal` together with `--internal`, which swarm passes on too late")]
-    SwarmInternal,
+    #[error(
+        "no manager has made network `{0}` internal: see `heddle doctor` on a manager, or add `--opt internal`"
+    )]
+    SwarmInternal(String),
     #[error(
         "heddle allocates addresses only in its own networks; name one with --ipam-opt name=NAME"
     )]

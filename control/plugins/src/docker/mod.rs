@@ -5,6 +5,7 @@
 //! so the networks are kept in a state file. `confirmation` and `aliases` ask the engine for the rest.
 
 mod aliases;
+mod allocation_errors;
 mod autolock;
 mod builtin_options;
 mod confirmation;
@@ -34,7 +35,9 @@ mod signals;
 mod state;
 mod swarm;
 mod swarm_api;
+mod swarm_networks;
 mod swarm_objects;
+mod swarm_options;
 mod tasks;
 mod translate;
 

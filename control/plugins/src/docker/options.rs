@@ -59,7 +59,7 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
 ];
 /// The option that selects the containers' device type. It is not a key of `[[network]]`.
 const PORT_OPTION: &str = "port";
-const MTU_KEY: &str = "com.docker.network.driver.mtu";
+pub(super) const MTU_KEY: &str = "com.docker.network.driver.mtu";
 pub(super) const ALIASES_OPTION: &str = "aliases";
 const DOCKER_PREFIX: &str = "com.docker.";
 
@@ -268,7 +268,7 @@ fn has_device(name: &str) -> bool {
     Netlink::open().and_then(|mut netlink| netlink.link(name)).is_ok_and(|link| link.is_some())
 }
 
-fn value_text(value: &Value) -> Cow<'_, str> {
+pub(super) fn value_text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 

@@ -55,6 +55,22 @@ pub(super) struct JoinReply {
     pub(super) gateway: Option<IpAddr>,
     #[serde(rename = "GatewayIPv6", skip_serializing_if = "Option::is_none")]
     pub(super) gateway_v6: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) static_routes: Vec<StaticRoute>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct StaticRoute {
+    destination: IpNet,
+    route_type: u8,
+}
+
+impl StaticRoute {
+    /// A route without a next hop (`CONNECTED` in `libnetwork/types`).
+    pub(super) fn on_link(destination: IpNet) -> Self {
+        Self { destination, route_type: 1 }
+    }
 }
 
 #[derive(Debug, Serialize)]

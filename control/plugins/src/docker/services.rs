@@ -15,12 +15,13 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::{NodeState, Swarm};
+use super::engine_objects::{Network, NodeState, Swarm};
 use super::error::WriteError;
 use super::host_services::HostServices;
 use super::pacing::Pacing;
 use super::problems::Problems;
 use super::swarm_api::{self, Services, Status};
+use super::swarm_networks::SwarmNetworks;
 use super::tasks;
 use super::translate::{Context, SwarmObjects, Translation, translate};
 use crate::Error;
@@ -59,6 +60,7 @@ pub struct Watcher {
     engine: Engine,
     client: AsyncClient,
     host_services: HostServices,
+    networks: SwarmNetworks,
     last_submission: Option<Submission>,
     /// The time since which this node has been a swarm manager without being promoted to manager of heddle's cluster.
     unpromoted_since: Option<Instant>,
@@ -82,6 +84,7 @@ struct SwarmSnapshot {
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
     translation: Translation,
+    networks: Vec<Network>,
     /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to the stale
     /// side of a swarm that was split by `--force-new-cluster`.
     awaits_promotion: bool,
@@ -93,6 +96,7 @@ impl Watcher {
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
         let (engine, client) = (Engine::new(engine), AsyncClient::at(api));
         Ok(Self {
+            networks: SwarmNetworks::new(engine.clone(), client.clone()),
             engine,
             client,
             host_services: HostServices::open(api, state)?,
@@ -135,11 +139,12 @@ impl Watcher {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
         // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
-        let (swarm, translation) = match state {
+        let (swarm, translation, networks) = match state {
             NodeState::Manager => {
                 let swarm = self.engine.get_json::<Swarm>("/swarm").await?.id;
                 let context = self.context(&status, &swarm).await?;
-                (swarm, translate(&self.fetch_objects().await?, &context))
+                let objects = self.fetch_objects().await?;
+                (swarm, translate(&objects, &context), objects.networks)
             }
             _ => Default::default(),
         };
@@ -147,7 +152,14 @@ impl Watcher {
             status.local_member().filter(|this_host| this_host.node_in(&swarm).is_some());
         let awaits_promotion =
             this_host.is_some_and(|this_host| this_host.role == ClusterRole::Worker);
-        Ok(SwarmSnapshot { state, revision: status.revision, swarm, translation, awaits_promotion })
+        Ok(SwarmSnapshot {
+            state,
+            revision: status.revision,
+            swarm,
+            translation,
+            networks,
+            awaits_promotion,
+        })
     }
 
     async fn context(&self, status: &Status, swarm: &str) -> Result<Context, SyncError> {
@@ -172,12 +184,9 @@ impl Watcher {
     /// Lists the swarm's objects, with one request to the swarm's leader for each kind. A filter by service would add one per service.
     async fn fetch_objects(&self) -> Result<SwarmObjects, SyncError> {
         let services = self.engine.list("/services", &json!({})).await?;
-        if services.is_empty() {
-            return Ok(SwarmObjects::default());
-        }
         let networks = self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
         let mut objects = SwarmObjects { services, networks, tasks: Vec::new() };
-        if objects.has_heddle_network() {
+        if !objects.services.is_empty() && objects.has_heddle_network() {
             objects.tasks = self.engine.list("/tasks", &json!({})).await?;
         }
         Ok(objects)
@@ -192,6 +201,9 @@ impl Watcher {
             }
             Some(_) => return Ok(Problems::default()),
             None => {}
+        }
+        if snapshot.state == NodeState::Manager {
+            self.networks.reconcile(&snapshot.swarm, &snapshot.networks).await;
         }
         let Translation { services, swarm_names, mut problems } = snapshot.translation;
         let mut failures = Failures::new();

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use client::objects::Network;
+use client::objects::{Keys, Network};
 use serde_json::json;
 
 use super::driver::{Driver, object_name};
 use super::error::{DriverError, Result};
 use super::managed::EXPECT_CLUSTER_VAR;
 use super::message::{CreateNetwork, NetworkRequest};
-use super::options;
 use super::reply::AllocatedNetwork;
 use super::state::Entry;
-use super::swarm_api::put_swarm;
+use super::swarm_options::{self, LateSettings, Options};
+use super::{allocation_errors, options, swarm_api};
 
 /// The scope of the driver's networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,21 +33,36 @@ const FREED_KEY_PREFIX: &str = "freed by ";
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
 /// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plug-in requests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node waits for a manager to apply the settings that the allocation lacked.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Driver {
     /// Creates a network for all hosts, and returns the options for each node. A new swarm leader
     /// repeats the request with those options.
-    pub(super) async fn allocate(&self, mut request: CreateNetwork) -> Result<AllocatedNetwork> {
+    pub(super) async fn allocate(&self, request: CreateNetwork) -> Result<AllocatedNetwork> {
+        let id = request.network.clone();
+        let result = self.try_allocate(request).await;
+        let error = result.as_ref().err().map(ToString::to_string);
+        if let Err(error) = allocation_errors::record(self.state.directory(), &id, error) {
+            tracing::warn!(%error, "cannot record the result of an allocation");
+        }
+        result
+    }
+
+    async fn try_allocate(&self, mut request: CreateNetwork) -> Result<AllocatedNetwork> {
         let mut params = std::mem::take(&mut request.options);
         params.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
         params.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
+        wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
+        let derives_mtu = !params.contains_key("mtu");
+        swarm_options::normalize(&mut params, self.has_ipv6_underlay().await)?;
+        let generic_options = swarm_options::network_options(params.clone());
         request.options =
-            BTreeMap::from([(options::GENERIC_OPTIONS_KEY.to_owned(), json!(params))]);
+            BTreeMap::from([(options::GENERIC_OPTIONS_KEY.to_owned(), generic_options)]);
         let requested = options::parse_network(&request)?;
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
-        wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
         self.remove_freed_networks(|freed| freed == name).await?;
         let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
         // Detect a repeated allocation: it carries options that an earlier reply returned, or this host has already recorded it.
@@ -57,12 +72,18 @@ impl Driver {
         let network = match self.api().await.network(&name).await? {
             Some(existing) if is_retry && matches_request(&existing, &requested) => existing,
             Some(_) => return Err(DriverError::NameConflict(name)),
-            None => self.api().await.create_network(&requested.keys).await?,
+            None => self.create_allocated(&requested, &params).await?,
         };
         self.state.write(&key, Some(Entry::owned(&name)))?;
         self.report_swarm_network(&name).await;
         if let Some(vni) = network.vni {
             params.insert("vni".to_owned(), vni.to_string().into());
+        }
+        // A network of an earlier version keeps the MTU that it was created with.
+        if let Some(mtu) = params.get_mut("mtu").filter(|_| derives_mtu)
+            && let Some(actual) = network.keys.get("mtu").filter(|mtu| mtu.is_number())
+        {
+            *mtu = actual.to_string().into();
         }
         Ok(AllocatedNetwork { options: params })
     }
@@ -71,19 +92,50 @@ impl Driver {
     /// cluster.
     pub(super) async fn report_swarm_network(&self, name: &str) {
         let body = json!({ "name": name });
-        if let Err(error) = put_swarm(self.api().await, "network", &body).await {
+        if let Err(error) = swarm_api::put_swarm(self.api().await, "network", &body).await {
             tracing::debug!(%error, "cannot report a swarm network");
         }
+    }
+
+    /// Creates a network. If the swarm may have chosen its subnet, it is marked so before any host routes it. The managers remove a wrong
+    /// mark when they see its first task.
+    async fn create_allocated(&self, requested: &Network, params: &Options) -> Result<Network> {
+        let network = self.api().await.create_network(&requested.keys).await?;
+        let has_default_addresses = match network.subnets[..] {
+            [subnet] => {
+                subnet.addr().is_ipv4()
+                    && network.gateways().first().copied() == subnet.hosts().next()
+            }
+            _ => false,
+        };
+        if has_default_addresses && !swarm_options::asks_for_host_route(params)? {
+            let mark = Keys::from_iter([("swarm_subnet".to_owned(), json!(true))]);
+            self.try_update(&network.name, &mark).await;
+        }
+        Ok(network)
+    }
+
+    /// Updates a network, unless the cluster refuses that because it has older members, or because this host is a worker.
+    async fn try_update(&self, name: &str, patch: &Keys) {
+        if let Err(error) = self.api().await.update_network(name, patch).await {
+            tracing::debug!(name, %error, "cannot update a swarm network");
+        }
+    }
+
+    async fn has_ipv6_underlay(&self) -> bool {
+        let Ok(status) = swarm_api::status(self.api().await).await else { return false };
+        let address = status.local_member().and_then(|member| member.addresses.first());
+        address.is_some_and(|address| address.is_ipv6())
     }
 
     /// Handles `FreeNetwork`. The network is only marked for later removal, because other hosts may still have containers on it.
     pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
         let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
-        if let Some(entry) = self.state.find(&key) {
-            self.state.write(&format!("{FREED_KEY_PREFIX}{}", request.network), Some(entry))?;
-            self.state.write(&key, None)?;
-        }
-        Ok(())
+        // There is no entry if another leader allocated the network, and the allocation could not be repeated here.
+        let entry =
+            self.state.find(&key).unwrap_or_else(|| Entry::owned(&object_name(&request.network)));
+        self.state.write(&format!("{FREED_KEY_PREFIX}{}", request.network), Some(entry))?;
+        Ok(self.state.write(&key, None)?)
     }
 
     /// Deletes the networks that are marked for removal and whose names satisfy `matches`. Continues after errors, and returns the last
@@ -103,7 +155,15 @@ impl Driver {
     }
 
     /// Records the heddle network that backs a swarm network on this node. A host outside a cluster also creates that network.
-    pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
+    pub(super) async fn create_swarm_network(&self, mut request: CreateNetwork) -> Result<()> {
+        let mut admits_ipv6 = request.v6.iter().flatten().next().is_some();
+        if let Some(generic_options) = request.options.get_mut(options::GENERIC_OPTIONS_KEY) {
+            let params: Option<Options> = serde_json::from_value(generic_options.take())?;
+            let params = params.unwrap_or_default();
+            admits_ipv6 &= !params.contains_key("anti_spoof");
+            *generic_options = swarm_options::network_options(params);
+        }
+        let request = &request;
         let requested = options::parse_network(request)?;
         let name = requested.name.clone();
         let entry = options::entry(request, &requested)?;
@@ -119,11 +179,39 @@ impl Driver {
         let Some(existing) = self.api().await.network(&name).await? else {
             return self.create_owned(&request.network, owned_entry, &requested.keys).await;
         };
-        if requested.internal && !existing.internal {
-            return Err(DriverError::SwarmInternal);
+        if requested.encrypted && !existing.encrypted {
+            return Err(DriverError::NameConflict(name));
         }
+        let settings = LateSettings { is_internal: requested.internal, admits_ipv6 };
+        self.apply_late_settings(existing, settings).await?;
         if self.state.find(&request.network) != Some(owned_entry) {
             self.state.write(&request.network, Some(entry))?;
+        }
+        Ok(())
+    }
+
+    /// Returns when this host's network has `settings`, so that they apply to a container's first packet. If this host may not change the
+    /// network, a manager does.
+    async fn apply_late_settings(
+        &self,
+        mut network: Network,
+        settings: LateSettings,
+    ) -> Result<()> {
+        let name = network.name.clone();
+        let deadline = Instant::now() + SETTINGS_TIMEOUT;
+        if !settings.patch(&network).is_empty() {
+            self.try_update(&name, &settings.patch(&network)).await;
+        }
+        while !settings.patch(&network).is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
+            let current = self.api().await.network(&name).await?;
+            network = current.ok_or_else(|| DriverError::NetworkGone(name.clone()))?;
+        }
+        if settings.is_internal && !network.internal {
+            return Err(DriverError::SwarmInternal(name));
+        }
+        if !settings.patch(&network).is_empty() {
+            tracing::warn!(name, "the network drops IPv6: create it with `--opt anti_spoof=false`");
         }
         Ok(())
     }

@@ -20,8 +20,7 @@ type Networks<'a> = BTreeSet<HeddleNetwork<'a>>;
 impl<'a> HeddleNetwork<'a> {
     /// `None` if the network has another driver.
     pub(super) fn of(network: &'a Network) -> Option<Self> {
-        let name =
-            network.options.as_ref()?.name.as_deref().filter(|_| network.driver != "overlay")?;
+        let name = network.heddle_name()?;
         Some(Self { is_internal: network.internal, id: &network.id, name })
     }
 
