@@ -55,6 +55,9 @@ pub struct Forward {
     pub sockets: Vec<SocketAddr>,
     /// For each IP version without DNAT: the address and port that external hosts reach directly, by routing.
     pub routed: Vec<SocketAddr>,
+    /// Further DNAT targets in other networks, for some of the clients. A client goes to the first whose limit is above the low byte of
+    /// its source port, or else to `sockets`.
+    pub alternatives: Vec<(u8, SocketAddr)>,
 }
 
 impl NetworkDevice {
@@ -135,7 +138,7 @@ impl Forward {
     pub fn to_placeholders(publication: Publication) -> Self {
         let port = *publication.ports.start();
         let sockets = publication.targets.iter().map(|to| SocketAddr::new(*to, port)).collect();
-        Self { publication, sockets, routed: Vec::new() }
+        Self { publication, sockets, routed: Vec::new(), alternatives: Vec::new() }
     }
 
     /// The DNAT targets whose IP version matches an address at which the ports are published, since NAT cannot change the IP version.
@@ -143,6 +146,13 @@ impl Forward {
         let address = self.publication.address;
         let sockets = self.sockets.iter().copied();
         sockets.filter(move |to| address.is_none_or(|ip| ip.is_ipv4() == to.is_ipv4()))
+    }
+
+    /// [`Self::dnat_sockets`], after the alternatives for their IP versions with their limits.
+    pub(crate) fn dnat_choices(&self) -> impl Iterator<Item = (Option<u8>, SocketAddr)> {
+        let alternatives = self.alternatives.iter().filter(|(_, to)| self.has_dnat(to.is_ipv4()));
+        let alternatives = alternatives.map(|&(limit, to)| (Some(limit), to));
+        alternatives.chain(self.dnat_sockets().map(|to| (None, to)))
     }
 
     /// Whether the ports are DNATed for IPv4 (if `is_v4`) or IPv6.
@@ -153,6 +163,16 @@ impl Forward {
     /// The DNAT target for a connection to `to`, whose port is one of the published ports.
     pub(crate) fn dnat_target(&self, to: SocketAddr) -> Option<SocketAddr> {
         let target = self.dnat_sockets().find(|socket| socket.is_ipv4() == to.is_ipv4())?;
+        self.at_offset(target, to)
+    }
+
+    /// Whether the kernel DNATs some clients of `to` to `target`.
+    pub(crate) fn may_choose(&self, to: SocketAddr, target: SocketAddr) -> bool {
+        self.dnat_choices().any(|(_, first)| self.at_offset(first, to) == Some(target))
+    }
+
+    /// The port of a target range that corresponds to the published port `to`.
+    fn at_offset(&self, target: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
         let port_offset = to.port().checked_sub(*self.publication.ports.start())?;
         Some(SocketAddr::new(target.ip(), target.port().checked_add(port_offset)?))
     }

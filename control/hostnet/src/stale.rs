@@ -137,13 +137,12 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         }
         let has_created_entry = |old: &Forward| {
             old.publication.contains(entry.protocol, destination)
-                && old.dnat_target(destination) == Some(responder)
+                && old.may_choose(destination, responder)
         };
         self.changes.old_forwards.iter().any(has_created_entry)
             && (self.is_local)(destination.ip())
             && forward.is_none_or(|forward| {
-                entry.protocol == protocol::UDP
-                    && forward.dnat_target(destination) != Some(responder)
+                entry.protocol == protocol::UDP && !forward.may_choose(destination, responder)
             })
     }
 

@@ -1,59 +1,87 @@
-//! Chooses the network that takes the new connections of a shared port: a published port that services in
-//! several networks list, while a swarm service moves between networks. The others keep their connections.
+//! Divides the new connections of a shared port among its networks. A shared port is a published port that services in
+//! several networks list, while a swarm service moves between networks.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use config::service::Listener;
-use dataplane::ids::SegmentId;
 use model::{BackendEligibility, Model, Service};
 
 /// A protocol, and the first port of a published range.
 type PortKey = (u8, u16);
 
-/// The shared ports in those networks that do not take their new connections.
-pub(crate) struct StandbyPorts(BTreeSet<(SegmentId, PortKey)>);
+/// The services of each shared port. The first is the *primary* one, whose network has the most usable backends.
+pub(crate) struct SharedPorts<'m>(BTreeMap<PortKey, Vec<(&'m Service, Capacity)>>);
 
-impl StandbyPorts {
-    /// Prefers the network with the most usable backends. Among equals, that is the first by its service's name.
-    pub(crate) fn of(model: &Model) -> Self {
-        let mut services_by_port = BTreeMap::<PortKey, Vec<&Service>>::new();
+/// The numbers of a service's backends that can take new connections.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Capacity {
+    active: usize,
+    /// Those that are used only if there is no active one.
+    draining: usize,
+}
+
+impl<'m> SharedPorts<'m> {
+    pub(crate) fn of(model: &'m Model) -> Self {
+        let mut ports = BTreeMap::<PortKey, Vec<_>>::new();
         for service in model.services.values().filter(|service| service.spec.host.is_some()) {
             for key in service.ports.iter().filter_map(port_key) {
-                services_by_port.entry(key).or_default().push(service);
+                ports.entry(key).or_default().push((&**service, Capacity::default()));
             }
         }
-        let mut standby = BTreeSet::new();
-        for (key, mut services) in services_by_port {
-            if services.len() > 1 {
-                services.sort_by_cached_key(|service| Reverse(capacity(model, service)));
-                standby.extend(services[1..].iter().map(|service| (service.segment, key)));
+        ports.retain(|_, services| services.len() > 1);
+        for services in ports.values_mut() {
+            for (service, capacity) in services.iter_mut() {
+                *capacity = Capacity::of(model, service);
             }
+            services.sort_by_key(|(_, capacity)| Reverse(*capacity));
         }
-        Self(standby)
+        Self(ports)
     }
 
-    pub(crate) fn contains(&self, service: &Service, listener: &Listener) -> bool {
-        port_key(listener).is_some_and(|key| self.0.contains(&(service.segment, key)))
+    /// Whether the port is shared, and another service is its primary one.
+    pub(crate) fn is_secondary(&self, service: &Service, listener: &Listener) -> bool {
+        self.services(listener).first().is_some_and(|(first, _)| first.segment != service.segment)
+    }
+
+    /// The secondary services that get new connections, in proportion to their active backends. Each comes with its share out of 256 plus
+    /// those of the services before it. With affinity there are none, since a client must always reach the same backend.
+    pub(crate) fn shares(&self, listener: &Listener) -> Vec<(u8, &'m Service)> {
+        let services = self.services(listener);
+        let total: usize = services.iter().map(|(_, capacity)| capacity.active).sum();
+        let mut shares = Vec::new();
+        let mut sum = 0;
+        for &(service, Capacity { active, .. }) in services.iter().skip(1) {
+            if active > 0 && service.spec.sharing.affinity.0.is_none() {
+                sum += active;
+                shares
+                    .push((u8::try_from((sum * 256).div_ceil(total)).unwrap_or(u8::MAX), service));
+            }
+        }
+        shares
+    }
+
+    fn services(&self, listener: &Listener) -> &[(&'m Service, Capacity)] {
+        port_key(listener).and_then(|key| self.0.get(&key)).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Capacity {
+    fn of(model: &Model, service: &Service) -> Self {
+        let mut capacity = Self::default();
+        for (_, eligibility, weight) in model.weighted_backends(service) {
+            match eligibility {
+                _ if weight == 0 => {}
+                BackendEligibility::All => capacity.active += 1,
+                BackendEligibility::Old | BackendEligibility::Rest => capacity.draining += 1,
+                BackendEligibility::Nothing => {}
+            }
+        }
+        capacity
     }
 }
 
 fn port_key(listener: &Listener) -> Option<PortKey> {
     let published = listener.published.filter(|published| !published.is_local)?;
     Some((listener.protocol, published.port?))
-}
-
-/// The number of a service's active backends, and then of those that serve as a last resort.
-fn capacity(model: &Model, service: &Service) -> (usize, usize) {
-    let mut active = 0;
-    let mut draining = 0;
-    for (_, eligibility, weight) in model.weighted_backends(service) {
-        match eligibility {
-            _ if weight == 0 => {}
-            BackendEligibility::All => active += 1,
-            BackendEligibility::Old | BackendEligibility::Rest => draining += 1,
-            BackendEligibility::Nothing => {}
-        }
-    }
-    (active, draining)
 }

@@ -33,6 +33,7 @@ struct Group {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey {
+    clients: Clients,
     protocol: u8,
     /// The host address; `None` for all addresses of the IP version.
     address: Option<IpAddr>,
@@ -41,6 +42,14 @@ struct GroupKey {
     dnat_ip: Option<IpAddr>,
     /// Whether only marked packets are routed to the targets.
     needs_mark: bool,
+}
+
+/// The clients that a DNAT rule applies to. Rules are in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Clients {
+    /// Those whose source port has a low byte below this limit.
+    Below(u8),
+    All,
 }
 
 impl PublishedRules {
@@ -67,7 +76,8 @@ impl PublishedRules {
             rules.input.extend([&exemptions[..], &bridge_rules, &skip_dnat(LOOPBACK_V6)].concat());
         }
         let target_sets = [true, false].map(|is_v4| {
-            let sockets = networks.forwards.iter().flat_map(Forward::dnat_sockets);
+            let sockets =
+                networks.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to);
             let prefixes =
                 sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| to_prefix(to.ip().into()));
             sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
@@ -89,7 +99,7 @@ impl PublishedRules {
         targets: &str,
         gateways: Option<&MarkedGateways>,
     ) {
-        let GroupKey { protocol, address, is_v4, dnat_ip, needs_mark } = key;
+        let GroupKey { clients, protocol, address, is_v4, dnat_ip, needs_mark } = key;
         let ports = sets.add("published", Set::Ports(group.ports));
         let port_match = Match::DestinationPortIn(ports.clone());
         let conditions =
@@ -105,6 +115,10 @@ impl PublishedRules {
                     Rule::dnat_by_port(conditions, dnat_map.as_deref().unwrap_or_default(), is_v4)
                 }
             };
+            let rule = match clients {
+                Clients::Below(limit) => rule.if_source_port_byte_below(limit),
+                Clients::All => rule,
+            };
             if needs_mark { marks::mark_dnat(rule) } else { rule }
         };
         self.prerouting.push(dnat(&conditions));
@@ -112,6 +126,10 @@ impl PublishedRules {
         if let Some(gateways) = gateways.filter(|_| is_v4 && address.is_none()) {
             let [port_conditions @ .., _to_local] = &conditions;
             self.prerouting.push(gateways.restrict(dnat(port_conditions)));
+        }
+        // The group for all clients has the same ports, and adds the remaining rules.
+        if clients != Clients::All {
+            return;
         }
         // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes it. Drop
         // the flow's packets meanwhile, since a reply from the userland proxy would recreate the entry.
@@ -139,14 +157,21 @@ fn group_ports(networks: &Networks) -> BTreeMap<GroupKey, Group> {
     let marked_subnets: Vec<_> = networks.marked_gateways().collect();
     for forward @ Forward { publication, .. } in &networks.forwards {
         let address = publication.address.filter(|address| !address.is_unspecified());
-        for socket in forward.dnat_sockets() {
+        for (limit, socket) in forward.dnat_choices() {
+            let clients = limit.map_or(Clients::All, Clients::Below);
             let keeps_ports = publication.targets.contains(&socket.ip())
                 || socket.port() == *publication.ports.start()
                     && publication.ports.len() > MAX_MAPPED_RANGE;
             let (is_v4, dnat_ip) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
             let needs_mark = marked_subnets.iter().any(|subnet| subnet.contains(&socket.ip()));
-            let key =
-                GroupKey { protocol: publication.protocol, address, is_v4, dnat_ip, needs_mark };
+            let key = GroupKey {
+                clients,
+                protocol: publication.protocol,
+                address,
+                is_v4,
+                dnat_ip,
+                needs_mark,
+            };
             let group = groups.entry(key).or_default();
             group.ports.push(publication.ports.clone());
             if !keeps_ports {

@@ -23,7 +23,7 @@ use super::backends::backends;
 use super::host::address_slot;
 use super::{overlay, to_seconds};
 use crate::adjacency::PeerPaths;
-use crate::shared_ports::StandbyPorts;
+use crate::shared_ports::SharedPorts;
 
 /// The next version of each service that is about to change; `None` if it will be removed.
 pub type NextServices = BTreeMap<String, Option<config::Service>>;
@@ -109,14 +109,14 @@ fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
 
 /// Maps published ports to their services' networks. Returns whether the mapping has changed.
 pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
-    let standby = StandbyPorts::of(model);
+    let shared_ports = SharedPorts::of(model);
     let mut frontends = Vec::new();
     for service in model.services.values() {
         for listener in &service.ports {
-            let is_standby = standby.contains(service, listener);
+            let is_secondary = shared_ports.is_secondary(service, listener);
             for first in base_frontends(listener) {
                 for port in listener.published_ports().into_iter().flatten() {
-                    frontends.push((Frontend { port, ..first }, is_standby, service.segment));
+                    frontends.push((Frontend { port, ..first }, is_secondary, service.segment));
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! Derives the networks' devices and the targets of published ports from the model.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use config::service::Listener;
 use config::{GatewayMode, Outside};
@@ -10,7 +10,7 @@ use model::{BackendEligibility, Model, Network, Service};
 
 use crate::compile::{address_slot, dnat_target};
 use crate::host_routes::HostRoutes;
-use crate::shared_ports::StandbyPorts;
+use crate::shared_ports::SharedPorts;
 
 /// Derives the per-network host devices and the DNAT targets of published ports. Networks whose TAP fails `is_served` get no device.
 pub(super) fn from_model(
@@ -44,7 +44,7 @@ pub(super) fn device_name(settings: &Outside, network: &config::Network) -> Stri
 }
 
 pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
-    let standby = StandbyPorts::of(model);
+    let shared_ports = SharedPorts::of(model);
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
         let Some(network) = model.networks.get(&service.spec.network) else { continue };
@@ -60,7 +60,7 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
             if published.is_local && !service.has_backend_here(model) {
                 continue;
             }
-            if standby.contains(service, listener) {
+            if shared_ports.is_secondary(service, listener) {
                 continue;
             }
             let placeholder = |is_v4| dnat_target(model, address_slot(published), is_v4);
@@ -78,11 +78,28 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
                     _ => forward.sockets.push(socket.unwrap_or(placeholder)),
                 }
             }
+            for (limit, other) in shared_ports.shares(listener) {
+                let sockets = on_link_vips(model, routes, other, listener.port);
+                forward.alternatives.extend(sockets.map(|socket| (limit, socket)));
+            }
             exclude_routed(&mut forward);
             forwards.push(forward);
         }
     }
     forwards
+}
+
+/// The VIPs of a service that the kernel can DNAT to, each with `port`.
+fn on_link_vips(
+    model: &Model,
+    routes: HostRoutes<'_>,
+    service: &Service,
+    port: u16,
+) -> impl Iterator<Item = SocketAddr> {
+    let network = model.networks.get(&service.spec.network);
+    let is_on_link =
+        move |vip: &&IpAddr| network.is_some_and(|net| routes.is_on_link(model, &net.spec, **vip));
+    service.vips.iter().filter(is_on_link).map(move |vip| SocketAddr::new(*vip, port))
 }
 
 /// Unpublishes a port in an IP version whose gateway mode is `routed`. Otherwise the userland proxy

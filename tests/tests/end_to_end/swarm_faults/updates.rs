@@ -6,12 +6,13 @@ use crate::swarm_setup::request_page;
 /// Its tasks keep serving after their stop signal, until the test removes them. `inner` is internal, so it has no default route.
 const CREATE_LINGERING_SERVICE: &str = "docker service create --detach --no-resolve-image \
     --name frontend --network inner --replicas 2 --publish 8080:80 --publish 7070:7 --publish 7071:7 \
-    --hostname '{{.Task.ID}}' --update-parallelism 0 --update-order start-first \
+    --hostname '{{.Task.ID}}' --update-delay 1h --update-order start-first \
     --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 30 \
     --stop-grace-period 10m web sh -c 'trap \"\" TERM QUIT; busybox nc -ll -p 7 -e busybox cat & \
     httpd -f -p 0.0.0.0:80 -h /www & wait'";
 const LIST_TASKS: &str =
     "docker service ps --quiet --no-trunc --filter desired-state=running frontend";
+const UPDATE: &str = "docker service update --detach --no-resolve-image";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
@@ -47,13 +48,16 @@ fn clients_keep_their_tasks_while_a_service_moves_to_another_network() {
     streams.iter().flatten().for_each(check_echo);
     let (_, client) = request_page(connect_to((0, 8080))).unwrap();
     assert_eq!(client, "192.0.2.1");
-    manager.run(
-        "docker service update --detach --no-resolve-image --network-rm inner --network-add outer frontend",
-    );
-    wait_within("the tasks are replaced", CONVERGENCE_TIMEOUT, || {
-        wanted_tasks().is_disjoint(&old_tasks)
-    });
-    wait_for_wanted_tasks();
+    manager.run(&format!("{UPDATE} --network-rm inner --network-add outer frontend"));
+    // The delay holds the update while one task is in each network.
+    for remaining in [1, 0] {
+        wait_within("a task is replaced", CONVERGENCE_TIMEOUT, || {
+            let tasks = wanted_tasks();
+            tasks.len() == 2 && tasks.intersection(&old_tasks).count() == remaining
+        });
+        wait_for_wanted_tasks();
+        manager.run(&format!("{UPDATE} --update-delay 0s frontend"));
+    }
     streams.iter().flatten().for_each(check_echo);
     for host in HOSTS {
         let list = "docker ps --quiet --filter network=inner";
@@ -64,9 +68,7 @@ fn clients_keep_their_tasks_while_a_service_moves_to_another_network() {
     wait_for_wanted_tasks();
     assert_eq!(clients.failures(&HOSTS, started), []);
 
-    manager.run(
-        "docker service update --detach --no-resolve-image --label-add heddle.colour=red frontend",
-    );
+    manager.run(&format!("{UPDATE} --label-add heddle.colour=red frontend"));
     manager.retry("heddle doctor | grep 'service frontend.*colour'");
     manager.run("docker service rm frontend");
     for host in HOSTS {
