@@ -26,6 +26,11 @@ impl Machine {
         Self(machine::Machine::boot_sharing(container, disk, &heddle(), &path, &tools).unwrap())
     }
 
+    /// Translates a path of this machine into one that the test can open. It must not lead through an absolute symbolic link.
+    pub fn path_via_proc(&self, path: &str) -> PathBuf {
+        self.0.path_via_proc(path)
+    }
+
     /// Runs a shell command line.
     pub fn try_run(&self, line: &str) -> Output {
         self.0.command(line).output().unwrap()

@@ -134,7 +134,7 @@ impl Machine {
     }
 
     /// Translates a path inside the simulated host into one that this process can open.
-    pub(crate) fn path_via_proc(&self, path: &str) -> PathBuf {
+    pub fn path_via_proc(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.init.id()).into()
     }
 

@@ -85,6 +85,7 @@ mod services;
 mod shared_nic;
 mod shared_subnet;
 mod soak;
+mod stacks;
 mod swarm;
 mod swarm_faults;
 mod swarm_networks;

@@ -1,0 +1,45 @@
+//! The state of the hosts that a removed stack must leave as it found it.
+
+use tests::prelude::*;
+
+use super::layout::host_name;
+use super::stack::Driver;
+use super::swarm::Swarm;
+
+/// Lists one object per line. Chains and rules that serve all networks may appear with the first one, so the ruleset is reduced to the
+/// addresses and ports that a stack can have.
+const HOST_STATE: &str = r#"set -e
+    docker network ls --format 'network {{.Name}}'
+    docker ps --all --format 'container {{.Names}}'
+    ls /run/docker/netns | sed 's/^/namespace /'
+    ip -brief link | awk '{ print "device", $1 }'
+    { ip -4 route show table all; ip -6 route show table all; } | sed -E '/fe80::|ff00::/d; s/ linkdown//; s/^/route /'
+    { ip -4 rule; ip -6 rule; } | sed 's/^/rule /'
+    ss --no-header --listening --numeric --tcp --udp 'sport >= 8080 and sport < 32768' | awk '{ print "socket", $1, $5 }'
+    nft --stateless list ruleset | sed -nE '/\b(10\.(0\.[1-9]|77\.)|(80[89][0-9]|81[0-9]{2}|300[0-9]{2})\b)/s/^\s*/nftables /p'
+"#;
+const HEDDLE_STATE: &str = r#"
+    for kind in network endpoint remote service; do heddle $kind ls | awk -v kind=$kind 'NR > 1 { print "heddle", kind, $1 }'; done
+"#;
+
+pub(super) struct HostState(BTreeSet<String>);
+
+impl HostState {
+    pub(super) fn read(swarm: &Swarm) -> Self {
+        let script = match swarm.driver {
+            Driver::Overlay => HOST_STATE.to_owned(),
+            Driver::Heddle => [HOST_STATE, HEDDLE_STATE].concat(),
+        };
+        let read_host = |host: usize| {
+            let state = swarm.hosts[host].run(&script);
+            Vec::from_iter(state.lines().map(|line| format!("{}: {line}", host_name(host))))
+        };
+        Self(concurrently(swarm.layout.hosts(), read_host).into_iter().flatten().collect())
+    }
+
+    /// Describes what has been added or lost since `earlier`.
+    pub(super) fn changes_since(&self, earlier: &Self) -> Vec<String> {
+        let added = self.0.difference(&earlier.0).map(|line| format!("left over on {line}"));
+        added.chain(earlier.0.difference(&self.0).map(|line| format!("lost on {line}"))).collect()
+    }
+}
