@@ -76,8 +76,10 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     assert!(mem_growth.into_iter().all(|kib| kib < MAX_GROWTH_BYTES >> 10), "{mem_samples:?}");
     for (member, before) in old_counts.iter().enumerate() {
         // The containers' kernels keep sending packets of their own, so the comparison is retried.
-        wait_until("heddle's counters agree with the kernel's", || {
-            FrameCounts::of(&testbed, member).is_consistent_since(before)
+        wait_for_eq("heddle's counters agree with the kernel's", &None, || {
+            let now = FrameCounts::of(&testbed, member);
+            let report = || format!("container {member}: from {before:?} to {now:?}");
+            (!now.is_consistent_since(before)).then(report)
         });
     }
     println!("figure: {} probes for the guest while it was away", probes.count());
