@@ -6,7 +6,7 @@ use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
 use cluster::pki::token::BadToken;
-use cluster::state::catalog::{CatalogChange, ClusterSettings, PERMISSIONS_VERSION, SwarmObject};
+use cluster::state::catalog::{CatalogChange, ClusterSettings, SETTINGS_VERSION, SwarmObject};
 use cluster::{AdminCommand, AdminReply, Backup, Error, MaintenanceError, NodeInfo};
 use config::Seed;
 use daemon::Daemon;
@@ -195,7 +195,7 @@ impl Api {
         let mut settings = self.cluster_settings()?;
         settings.managers_only = change.managers_only;
         let members = self.daemon.borrow().known_of_cluster().members.clone();
-        if let Some(old) = members.values().find(|member| member.version < PERMISSIONS_VERSION) {
+        if let Some(old) = members.values().find(|member| member.version < SETTINGS_VERSION) {
             return Err(ApiResponse::conflict(format!(
                 "`{}` runs an older heddle, which does not support this setting: upgrade it first",
                 old.name

@@ -288,7 +288,7 @@ impl State {
             }
             AllocRequest::RemoveNetwork { name } => {
                 let result = self.allocations.apply(host, op.clone(), underlay, self.clock.now);
-                result.inspect(|_| self.catalog.forget_network(name))
+                result.inspect(|_| _ = self.catalog.networks.remove(name))
             }
             _ => self.allocations.apply(host, op, underlay, self.clock.now),
         }

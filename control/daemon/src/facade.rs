@@ -394,8 +394,7 @@ impl Daemon {
         result.map_err(|error| io::Error::other(error.to_string()))
     }
 
-    /// Records that Docker swarm assigns the addresses in a network. A manager also records in the cluster that the network belongs to
-    /// the swarm. It has no effect on a local network.
+    /// Records that Docker swarm assigns the addresses in a network. It has no effect on a local network.
     pub fn note_swarm_network(&mut self, name: String) {
         self.cluster.state.note_swarm_network(self.local.model(), name)
     }

@@ -58,8 +58,6 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     r#"post cluster/token {"role": "worker", "rotate": true}"#,
     "get cluster/pools",
     r#"post cluster/pools {"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#,
-    r#"post cluster/settings {"managers_only": true}"#,
-    "get cluster/settings",
     "post cluster/rotate-keys",
     "get cluster/health",
     "post cluster/rotate-ca",
@@ -76,13 +74,15 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     r#"post stop {"detach": false}"#,
 ];
 
-/// Calls that need another host or a running capture to succeed, with their expected error
+/// Calls that need another host, a cluster view or a running capture to succeed, with their expected error
 /// statuses.
 const FAILING_CALLS: &[(&str, u16)] = &[
     (r#"post cluster/join {"token": "heddle", "manager": "127.0.0.68"}"#, 400),
     (r#"post cluster/appoint {"host": "x", "role": "worker"}"#, 409),
     (r#"post cluster/dismiss {"host": "x"}"#, 409),
     ("post cluster/recover {}", 409),
+    (r#"post cluster/settings {"managers_only": true}"#, 409),
+    ("get cluster/settings", 409),
     ("delete capture", 404),
     ("post upgrade {}", 409),
 ];

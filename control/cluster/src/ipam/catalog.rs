@@ -1,6 +1,6 @@
 //! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
 //! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added the
-//! cluster's settings, and which networks belong to a swarm.
+//! cluster's settings.
 //!
 //! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
 //! envelopes, under names that start with `/`. No network has such a name.
@@ -8,12 +8,12 @@
 //! | content | envelope | name |
 //! |---|---|---|
 //! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
-//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/swarm-network/NAME`, `/settings` |
+//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings` |
 //!
 //! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
 //! with their view. A change has its own [permissions](crate::state::permissions), not those of its envelope.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use config::{Problem, is_name};
@@ -24,8 +24,8 @@ use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, NetworkDefin
 
 /// The protocol version that all members need before the catalog can be changed.
 pub const CATALOG_VERSION: u32 = 2;
-/// The protocol version that all members need before the cluster's settings can be changed, or a network be marked as a swarm's.
-pub const PERMISSIONS_VERSION: u32 = 3;
+/// The protocol version that all members need before the cluster's settings can be changed.
+pub const SETTINGS_VERSION: u32 = 3;
 
 /// The cluster's settings.
 #[derive(
@@ -100,11 +100,6 @@ pub enum CatalogChange {
         /// The Docker swarm node that runs on the member.
         node: SwarmObject,
     },
-    /// Records that a network belongs to a Docker swarm, until it is removed. Only managers may request this.
-    MarkSwarmNetwork {
-        /// The network's name.
-        name: String,
-    },
     /// Replaces the cluster's settings. Only managers may request this.
     Configure(ClusterSettings),
 }
@@ -119,8 +114,6 @@ pub enum CatalogEntry {
     Node(HostId, SwarmObject),
     /// The name and revision of a network that has been updated.
     Network(String, u64),
-    /// The name of a network that belongs to a Docker swarm.
-    SwarmNetwork(String),
     /// The cluster's settings, if they are not the defaults.
     Settings(ClusterSettings),
 }
@@ -130,9 +123,7 @@ pub(crate) struct Catalog {
     services: BTreeMap<String, ServiceDefinition>,
     pub(crate) nodes: BTreeMap<HostId, SwarmObject>,
     /// The revision of each network that has been updated.
-    networks: BTreeMap<String, u64>,
-    #[serde(default)]
-    swarm_networks: BTreeSet<String>,
+    pub(crate) networks: BTreeMap<String, u64>,
     #[serde(default)]
     settings: ClusterSettings,
 }
@@ -178,7 +169,7 @@ impl CatalogChange {
             | Self::RemoveService { .. }
             | Self::UpdateNetwork { .. }
             | Self::BindNode { .. } => CATALOG_VERSION,
-            Self::MarkSwarmNetwork { .. } | Self::Configure(_) => PERMISSIONS_VERSION,
+            Self::Configure(_) => SETTINGS_VERSION,
         }
     }
 
@@ -187,7 +178,7 @@ impl CatalogChange {
         match self {
             Self::PutService { expected, .. } | Self::UpdateNetwork { expected, .. } => *expected,
             Self::RemoveService { expected, .. } => Some(*expected),
-            Self::BindNode { .. } | Self::MarkSwarmNetwork { .. } | Self::Configure(_) => None,
+            Self::BindNode { .. } | Self::Configure(_) => None,
         }
     }
 
@@ -198,9 +189,7 @@ impl CatalogChange {
             } => {
                 is_name(name) && is_name(network) && swarm.iter().all(SwarmObject::is_within_limits)
             }
-            Self::RemoveService { name, .. }
-            | Self::UpdateNetwork { name, .. }
-            | Self::MarkSwarmNetwork { name } => is_name(name),
+            Self::RemoveService { name, .. } | Self::UpdateNetwork { name, .. } => is_name(name),
             Self::Configure(_) => true,
             Self::BindNode { node, .. } => node.is_within_limits(),
         }
@@ -224,7 +213,6 @@ impl CatalogEntry {
             Self::Service(service) => format!("{SERVICE_PREFIX}{}", service.name),
             Self::Node(host, _) => format!("/node/{host}"),
             Self::Network(name, _) => format!("/network/{name}"),
-            Self::SwarmNetwork(name) => format!("{SWARM_NETWORK_PREFIX}{name}"),
             Self::Settings(_) => SETTINGS_NAME.to_owned(),
         };
         NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: to_json(self) }
@@ -261,10 +249,6 @@ impl Catalog {
                 self.networks.insert(name, revision);
             }
             CatalogChange::BindNode { host, node } => _ = self.nodes.insert(host, node),
-            CatalogChange::MarkSwarmNetwork { name } => {
-                allocations.check_network_exists(&name)?;
-                self.swarm_networks.insert(name);
-            }
             CatalogChange::Configure(settings) => self.settings = settings,
         }
         Ok(())
@@ -283,7 +267,6 @@ impl Catalog {
                 CatalogEntry::Service(spec) => _ = self.services.insert(spec.name.clone(), spec),
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
-                CatalogEntry::SwarmNetwork(name) => _ = self.swarm_networks.insert(name),
                 CatalogEntry::Settings(settings) => self.settings = settings,
             }
         }
@@ -303,17 +286,10 @@ impl Catalog {
         let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
         let networks = self.networks.iter();
         let networks = networks.map(|(name, number)| CatalogEntry::Network(name.clone(), *number));
-        let swarm_networks = self.swarm_networks.iter().cloned().map(CatalogEntry::SwarmNetwork);
         let has_settings = self.settings != ClusterSettings::default();
         let settings = has_settings.then_some(CatalogEntry::Settings(self.settings));
-        let entries = services.chain(nodes).chain(networks).chain(swarm_networks).chain(settings);
+        let entries = services.chain(nodes).chain(networks).chain(settings);
         entries.map(|entry| entry.to_pseudo_network())
-    }
-
-    /// Drops the entries of a removed network.
-    pub(crate) fn forget_network(&mut self, name: &str) {
-        self.networks.remove(name);
-        self.swarm_networks.remove(name);
     }
 
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
@@ -350,7 +326,6 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 pub(crate) const SERVICE_PREFIX: &str = "/service/";
-pub(crate) const SWARM_NETWORK_PREFIX: &str = "/swarm-network/";
 pub(crate) const SETTINGS_NAME: &str = "/settings";
 const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.

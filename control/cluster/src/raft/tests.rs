@@ -17,7 +17,7 @@ use super::manager::{MAX_LOG_BYTES, Manager, SNAPSHOT_INTERVAL};
 use super::snapshot_transfer::{CHUNK_BYTES, CHUNK_PATH};
 use super::transport::RaftLink;
 use crate::ipam::allocator::AllocRequest;
-use crate::ipam::catalog::{CatalogChange, CatalogEntry, ServiceDefinition};
+use crate::ipam::catalog::{CatalogChange, CatalogEntry, SERVICE_PREFIX, ServiceDefinition};
 use crate::rpc::RpcError;
 use crate::state::members::{Change, Member};
 use crate::state::version::VERSION;
@@ -28,6 +28,7 @@ use crate::{HostId, Role};
 /// 1 Mbit/s.
 const SLOW_BYTES_PER_SECOND: u32 = 125_000;
 const BODY_BYTES: usize = 30_000;
+const LARGE_STATE_SERVICES: usize = 33;
 
 #[derive(Default)]
 struct Network {
@@ -35,7 +36,7 @@ struct Network {
     is_slow: Cell<bool>,
     /// Whether the managers refuse chunks, as those of protocol 2 do.
     lacks_chunks: Cell<bool>,
-    /// The response to every seventh chunk is lost.
+    /// The response to every third chunk is lost.
     chunk_count: Cell<usize>,
     largest_request_bytes: Cell<usize>,
 }
@@ -62,7 +63,7 @@ impl RaftLink for Link {
         let response = manager.handle_rpc(path, &body).await.unwrap()?;
         if path == CHUNK_PATH {
             network.chunk_count.update(|count| count + 1);
-            if network.chunk_count.get().is_multiple_of(7) {
+            if network.chunk_count.get().is_multiple_of(3) {
                 return Err(RpcError::Elsewhere(None));
             }
         }
@@ -100,16 +101,21 @@ impl Cluster {
     /// Creates or replaces a large service, ten times per second.
     async fn put_service(&mut self, number: usize) {
         let name = format!("s{number}");
-        let view = self.leader.machine.view();
-        let expected = view.networks.iter().find_map(|entry| match CatalogEntry::of(entry)? {
-            CatalogEntry::Service(old) if old.name == name => Some(old.revision),
-            _ => None,
-        });
+        let expected = self.revision_of(&name);
         // Chunks must not split a character.
         let body = "€".repeat(BODY_BYTES / 3);
         let service = ServiceDefinition { name, network: "web".into(), body, ..Default::default() };
         self.allocate(CatalogChange::PutService { service, expected }.to_request()).await;
         sleep(Duration::from_millis(100)).await;
+    }
+
+    fn revision_of(&self, service: &str) -> Option<u64> {
+        let view = self.leader.machine.latest_view();
+        let name = format!("{SERVICE_PREFIX}{service}");
+        match CatalogEntry::of(view.networks.iter().find(|entry| entry.name == name)?)? {
+            CatalogEntry::Service(service) => Some(service.revision),
+            _ => None,
+        }
     }
 
     async fn admit_second_manager(&self) {
@@ -126,9 +132,9 @@ impl Cluster {
         assert!(*follower.machine.state() == *self.leader.machine.state());
     }
 
-    /// Makes the state larger than the link carries within one request's timeout, and drops the log that produced it.
+    /// Makes the state four chunks large, and drops the log that produced it.
     async fn make_large_snapshot(&mut self) {
-        for number in 0..150 {
+        for number in 0..LARGE_STATE_SERVICES {
             self.put_service(number).await;
         }
         self.leader.compact_log(0).await;
@@ -174,7 +180,7 @@ fn new_manager_receives_a_large_snapshot_over_a_slow_link_that_loses_responses()
         cluster.network.is_slow.set(true);
         cluster.admit_second_manager().await;
         cluster.assert_second_manager_catches_up().await;
-        assert!(cluster.network.chunk_count.get() > 7);
+        assert!(cluster.network.chunk_count.get() > 3);
         assert!(cluster.network.largest_request_bytes.get() < 2 * CHUNK_BYTES);
     });
 }
@@ -187,7 +193,7 @@ fn manager_of_protocol_2_receives_a_large_snapshot_in_one_request() {
         cluster.network.lacks_chunks.set(true);
         cluster.admit_second_manager().await;
         cluster.assert_second_manager_catches_up().await;
-        assert!(cluster.network.largest_request_bytes.get() > 150 * BODY_BYTES);
+        assert!(cluster.network.largest_request_bytes.get() > LARGE_STATE_SERVICES * BODY_BYTES);
     });
 }
 

@@ -9,9 +9,9 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::catalog::{
-    CatalogChange, CatalogEntry, ClusterSettings, SERVICE_PREFIX, SETTINGS_NAME,
-    SWARM_NETWORK_PREFIX, ServiceDefinition,
+    CatalogChange, CatalogEntry, ClusterSettings, SERVICE_PREFIX, SETTINGS_NAME, ServiceDefinition,
 };
+use super::version::has_swarm_keys;
 use super::view::View;
 use crate::ipam::allocator::{AllocRequest, NetworkDefinition};
 use crate::{HostId, Role};
@@ -112,11 +112,6 @@ impl View {
         }
     }
 
-    /// Whether a manager has recorded that the network belongs to a Docker swarm.
-    pub fn is_marked_as_swarm_network(&self, name: &str) -> bool {
-        self.definition(&format!("{SWARM_NETWORK_PREFIX}{name}")).is_some()
-    }
-
     fn authorize_worker_allocation(&self, request: &AllocRequest) -> Result<(), Denial> {
         match request {
             AllocRequest::RemoveNetwork { name } => self.check_worker_may_change_network(name),
@@ -134,10 +129,13 @@ impl View {
                 service.parse().map(drop).map_err(invalid)
             }
             CatalogChange::RemoveService { name, .. } => self.check_worker_may_change_service(name),
-            CatalogChange::UpdateNetwork { name, .. } => self.check_worker_may_change_network(name),
-            CatalogChange::BindNode { .. }
-            | CatalogChange::MarkSwarmNetwork { .. }
-            | CatalogChange::Configure(_) => Err(Denial::Administration),
+            CatalogChange::UpdateNetwork { name, settings, .. } => {
+                self.check_worker_may_change_network(name)?;
+                if has_swarm_keys(settings) { Err(Denial::Administration) } else { Ok(()) }
+            }
+            CatalogChange::BindNode { .. } | CatalogChange::Configure(_) => {
+                Err(Denial::Administration)
+            }
         }
     }
 
@@ -155,12 +153,12 @@ impl View {
 
     fn check_worker_may_change_network(&self, name: &str) -> Result<(), Denial> {
         self.check_workers_may_change()?;
-        // A network from before protocol 3 has no mark, and is recognized by its services.
+        // Until all members have protocol 3, a swarm's network lacks the key `swarm`, and is recognized by its services.
         let is_swarm_service = |entry| {
             matches!(entry, CatalogEntry::Service(service)
                 if service.network == name && service.swarm.is_some())
         };
-        if self.is_marked_as_swarm_network(name)
+        if self.definition(name).is_some_and(|network| has_swarm_keys(&network.settings))
             || self.networks.iter().filter_map(CatalogEntry::of).any(is_swarm_service)
         {
             return Err(Denial::SwarmNetwork(name.to_owned()));

@@ -234,7 +234,6 @@ impl AllocationRequests {
     fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
         requests.extend(state.port_requests(local.model()));
-        requests.extend(state.shared.swarm_network_marks(local, &state.swarm.swarm_networks));
         // The managers would refuse the whole batch for a request that they deny.
         requests.retain(|request| {
             let denial = state.shared.authorize(local, request).err();

@@ -3,7 +3,6 @@
 //! receiver checks those.
 
 use cluster::ipam::allocator::AllocRequest;
-use cluster::state::catalog::{CatalogChange, PERMISSIONS_VERSION};
 use cluster::state::members::Member;
 use cluster::state::permissions::Denial;
 use cluster::{HostId, Role};
@@ -51,22 +50,6 @@ impl SharedState {
             published.is_swarm = false;
         }
         Ok(service)
-    }
-
-    /// On a manager, the requests that record in the catalog that these networks belong to the swarm.
-    pub(super) fn swarm_network_marks<'n>(
-        &self,
-        local: &LocalState,
-        networks: impl IntoIterator<Item = &'n String>,
-    ) -> Vec<AllocRequest> {
-        if !self.has_protocol(PERMISSIONS_VERSION) {
-            return Vec::new();
-        }
-        let unmarked =
-            networks.into_iter().filter(|name| !self.view.is_marked_as_swarm_network(name));
-        let marks = unmarked
-            .map(|name| CatalogChange::MarkSwarmNetwork { name: name.clone() }.to_request());
-        marks.filter(|mark| self.authorize(local, mark).is_ok()).collect()
     }
 
     fn local_id(&self, local: &LocalState) -> Option<HostId> {

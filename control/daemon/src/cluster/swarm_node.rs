@@ -18,7 +18,7 @@ use model::Model;
 #[derive(Default)]
 pub(super) struct SwarmNode {
     /// The cluster networks in which, according to the Docker plug-in, the swarm assigns the addresses.
-    pub(super) swarm_networks: BTreeSet<String>,
+    swarm_networks: BTreeSet<String>,
     /// The cluster addresses that the swarm's managers have reported. They are tried like those of `cluster.join`.
     pub(super) manager_seeds: Vec<Seed>,
 }
@@ -60,7 +60,7 @@ impl ClusterState {
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {
         if self.shared.cluster_network(model, &name).is_some() {
-            self.local_model_changed |= self.swarm.swarm_networks.insert(name);
+            self.swarm.swarm_networks.insert(name);
         }
     }
 

@@ -75,7 +75,6 @@ impl Driver {
             None => self.create_allocated(&requested, &params).await?,
         };
         self.state.write(&key, Some(Entry::owned(&name)))?;
-        self.report_swarm_network(&name).await;
         if let Some(vni) = network.vni {
             params.insert("vni".to_owned(), vni.to_string().into());
         }
@@ -88,7 +87,7 @@ impl Driver {
         Ok(AllocatedNetwork { options: params })
     }
 
-    /// Tells the daemon that the swarm owns a network and assigns its addresses. An older daemon rejects this, and reserves them in its
+    /// Tells the daemon that the swarm assigns a network's addresses. An older daemon rejects this, and reserves them in its
     /// cluster.
     pub(super) async fn report_swarm_network(&self, name: &str) {
         let body = json!({ "name": name });

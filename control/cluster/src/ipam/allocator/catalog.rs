@@ -30,10 +30,6 @@ impl Allocations {
         Ok(())
     }
 
-    pub(crate) fn check_network_exists(&mut self, name: &str) -> Result<(), AllocError> {
-        self.network_mut(name).map(drop)
-    }
-
     pub(crate) fn update_network(&mut self, name: &str, new: String) -> Result<(), AllocError> {
         let total_bytes = self.settings_bytes();
         let network = self.network_mut(name)?;

@@ -133,20 +133,17 @@ fn cluster_wide_services_require_protocol_version_2() {
 }
 
 #[test]
-fn settings_and_swarm_networks_require_protocol_version_3_and_survive_a_recovery() {
+fn settings_require_protocol_version_3_and_survive_a_recovery() {
     let mut cluster = Cluster::new();
     let mut recovered = cluster.state.clone();
     let settings = ClusterSettings { managers_only: true };
-    let mark = |name: &str| CatalogChange::MarkSwarmNetwork { name: name.to_owned() }.to_request();
-    for request in [CatalogChange::Configure(settings).to_request(), mark("web")] {
-        assert_eq!(required_version(&testing::alloc_command(MANAGER, 1, request.clone())), 3);
-        cluster.allocate(MANAGER, request).unwrap();
-    }
-    assert_eq!(cluster.allocate(MANAGER, mark("none")), Err(AllocError::NoNetwork("none".into())));
+    let request = CatalogChange::Configure(settings).to_request();
+    assert_eq!(required_version(&testing::alloc_command(MANAGER, 1, request.clone())), 3);
+    cluster.allocate(MANAGER, request).unwrap();
     let members = cluster.state.roster.members().clone();
     let networks = cluster.state.definitions();
     let view = View { revision: 67, members, networks, ..View::default() };
-    assert!(view.settings().managers_only && view.is_marked_as_swarm_network("web"));
+    assert!(view.settings().managers_only);
     recovered.catch_up_with(&view);
     assert_eq!(recovered.definitions(), view.networks);
 }

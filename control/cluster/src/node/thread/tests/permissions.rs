@@ -94,7 +94,7 @@ fn worker_cannot_change_a_swarms_service_or_one_that_takes_ports() {
 #[test]
 fn worker_cannot_change_a_swarms_network() {
     let [manager, worker] = start_cluster(202);
-    let mark = || CatalogChange::MarkSwarmNetwork { name: "web".to_owned() }.to_request();
+    let mark = || update_network("web", &json!({ "encrypted": true, "swarm": "s1" }));
     assert_denied(&worker, mark(), &Denial::Administration);
     manager.allocate(mark()).unwrap();
     manager.allocate(put(swarm_service("front", "stack"), None)).unwrap();
@@ -103,9 +103,9 @@ fn worker_cannot_change_a_swarms_network() {
         let denial = Denial::SwarmNetwork(name.to_owned());
         assert_denied(&worker, update_network(name, &settings), &denial);
         assert_denied(&worker, remove_network(name), &denial);
-        manager.allocate(update_network(name, &settings)).unwrap();
     }
 
+    manager.allocate(update_network("stack", &settings)).unwrap();
     manager.allocate(remove_network("web")).unwrap();
     worker.allocate(create("web")).unwrap();
     worker.allocate(remove_network("web")).unwrap();
