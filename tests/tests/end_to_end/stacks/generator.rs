@@ -102,7 +102,7 @@ impl Generator {
                 services[index].attachments.push(self.attachment(network));
             }
         }
-        Stack { networks, services, containers: Vec::new() }
+        Stack { networks, services, ..Stack::default() }
     }
 
     /// The current stack with a service added, removed, or moved to other networks and ports.

@@ -93,10 +93,11 @@ impl<'a> Model<'a> {
             services.clone().chain(containers).cloned().chain(ALIASES.map(String::from));
         let mut checks = Vec::new();
         for name in short_names.chain(services.map(|service| qualified(service))) {
-            for name in [format!("tasks.{name}"), name.clone()] {
-                let owners = self.resolve(client, &name).into_iter().map(Record::name);
-                checks.push(Check::new(client.into(), Probe::Query(name), owners));
+            checks.push(self.query(client, format!("tasks.{name}")));
+            if self.stack.undefined_names.contains(&name) {
+                continue;
             }
+            checks.push(self.query(client, name.clone()));
             let records = self.resolve(client, &name);
             if !records.is_empty() {
                 checks.extend(self.requests(
@@ -108,6 +109,11 @@ impl<'a> Model<'a> {
             }
         }
         checks
+    }
+
+    fn query(&self, client: &Member, name: String) -> Check {
+        let owners = self.resolve(client, &name).into_iter().map(Record::name);
+        Check::new(client.into(), Probe::Query(name), owners)
     }
 
     /// A container reaches an address exactly if it is in that address's network.

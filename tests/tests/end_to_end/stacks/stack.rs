@@ -1,5 +1,7 @@
 //! A stack: the contents of its file, and the containers that are attached to its networks.
 
+use std::collections::BTreeSet;
+
 use derive_more::Display;
 use ipnet::Ipv4Net;
 
@@ -23,6 +25,8 @@ pub(super) struct Stack {
     pub(super) networks: Vec<Network>,
     pub(super) services: Vec<Service>,
     pub(super) containers: Vec<AttachedContainer>,
+    /// The names whose records depend on the order of the engines' events, with any driver.
+    pub(super) undefined_names: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -1,8 +1,8 @@
 //! The steps of an operator: their commands, and their effect on the stack.
 
 use super::stack::{
-    AttachedContainer, Attachment, Driver, EndpointMode, IMAGE, Port, STACK, Service, Stack,
-    qualified,
+    AttachedContainer, Attachment, Driver, EndpointMode, IMAGE, Port, PublishMode, STACK, Service,
+    Stack, qualified,
 };
 use super::yaml;
 
@@ -37,7 +37,7 @@ pub(super) const MANAGER: usize = 0;
 impl Step {
     /// The stack after this step.
     pub(super) fn apply(&self, before: &Stack) -> Stack {
-        match self {
+        let mut after = match self {
             Self::Deploy(file) => {
                 let mut stack = file.clone();
                 stack.services.iter_mut().for_each(add_name_as_alias);
@@ -50,7 +50,13 @@ impl Step {
                 stack
             }
             Self::Remove => Stack::default(),
+        };
+        for new in &after.services {
+            if let Some(old) = before.service(&new.name) {
+                after.undefined_names.extend(names_undefined_by_update(old, new));
+            }
         }
+        after
     }
 
     pub(super) fn commands(&self, before: &Stack, driver: Driver) -> Vec<HostCommand> {
@@ -127,6 +133,30 @@ fn add_name_as_alias(service: &mut Service) {
             attachment.aliases.push(service.name.clone());
         }
     }
+}
+
+/// An engine adds the names of a VIP with a service's first task in a network, and removes them with its last. It counts tasks with other
+/// ingress ports separately (libnetwork's `addServiceBinding`). So where old and new tasks overlap, some updates lose names or keep old ones.
+fn names_undefined_by_update(old: &Service, new: &Service) -> Vec<String> {
+    if old.endpoint_mode == EndpointMode::Dnsrr && new.endpoint_mode == EndpointMode::Dnsrr {
+        return Vec::new();
+    }
+    let ingress_ports = |service: &Service| -> Vec<Port> {
+        service.ports.iter().copied().filter(|port| port.mode == PublishMode::Ingress).collect()
+    };
+    let attachments = old.attachments.iter().chain(&new.attachments);
+    if old.endpoint_mode != new.endpoint_mode || ingress_ports(old) != ingress_ports(new) {
+        let aliases = attachments.flat_map(|attachment| attachment.aliases.clone());
+        return aliases.chain([qualified(&new.name)]).collect();
+    }
+    let mut names = Vec::new();
+    for one in attachments.clone() {
+        for other in attachments.clone().filter(|other| other.network == one.network) {
+            names
+                .extend(one.aliases.iter().filter(|alias| !other.aliases.contains(alias)).cloned());
+        }
+    }
+    names
 }
 
 fn run_command(container: &AttachedContainer) -> HostCommand {
