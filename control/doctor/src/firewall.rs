@@ -77,8 +77,12 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
 /// The name of the host device through which a subnet is routed; if the daemon is not running, the name that it will use.
 fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
     let network = setup.routed_networks().find(|network| network.subnets.contains(&subnet));
-    let current_device_name =
-        || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
+    let current_device_name = || {
+        let address = subnet.hosts().nth(2)?;
+        let device = firewall::Device::by_mark_towards(address)
+            .or_else(|| firewall::Device::towards(address));
+        device.map(|device| device.name)
+    };
     match network {
         Some(network) => {
             let name = if daemon.is_running() { current_device_name() } else { None };

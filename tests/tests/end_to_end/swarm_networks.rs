@@ -97,16 +97,16 @@ fn containers_work_with_ipv6_and_with_several_subnets() {
     for flags in ["--ipv6", "--ipv6 --subnet 10.7.0.0/24 --subnet fd00:7::/64"] {
         create(manager, "dual", flags);
         // The engines give their first containers the same IPv6 address if they have the same subnet.
-        for (host, name) in [(manager, "far"), (worker, "a"), (worker, "b")] {
+        for (host, name) in [(manager, "far"), (worker, "one"), (worker, "two")] {
             host.run(&format!("docker run -d --name {name} --hostname {name} --network dual web"));
         }
-        worker.retry(&ping("a", &address_of(manager, "far", "IPAddress")));
-        manager.retry(&ping("far", &address_of(worker, "b", "IPAddress")));
-        worker.retry(&ping("a", ROUTER));
-        worker.run("docker exec a busybox httpd -p [::]:82 -h /www");
-        let url = format!("http://[{}]:82", address_of(worker, "a", "GlobalIPv6Address"));
-        assert!(worker.retry(&format!("docker exec b wget -qO- {url}")).starts_with("a "));
-        worker.run("docker rm --force a b");
+        worker.retry(&ping("one", &address_of(manager, "far", "IPAddress")));
+        manager.retry(&ping("far", &address_of(worker, "two", "IPAddress")));
+        worker.retry(&ping("one", ROUTER));
+        worker.run("docker exec one busybox httpd -p [::]:82 -h /www");
+        let url = format!("http://[{}]:82", address_of(worker, "one", "GlobalIPv6Address"));
+        assert!(worker.retry(&format!("docker exec two wget -qO- {url}")).starts_with("one "));
+        worker.run("docker rm --force one two");
         manager.run("docker rm --force far");
         manager.retry("docker network rm dual");
         worker.retry("! docker network ls | grep dual");

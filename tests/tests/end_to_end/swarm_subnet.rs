@@ -38,9 +38,13 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
     }
     host.run("ip route replace default via 192.0.2.12 && sysctl -w net.ipv4.conf.all.rp_filter=1");
     host.run(&format!("heddle setup && cat >> /etc/heddle/heddle.toml <<'END'{NETWORK_TOML}END"));
+    // Docker sets this policy.
+    host.run("iptables --policy FORWARD DROP");
     host.start_heddle();
     host.run("ip netns add task && heddle endpoint create task --network web --netns task --address 10.0.1.5");
-    host.run("heddle service create front --network web --port 8080:80 --backend task");
+    host.run(
+        "heddle service create front --network web --vip 10.0.1.2 --port 8080:80 --backend task",
+    );
     host.run(&format!("ip netns exec task {}", server_script("task")));
     host.run(&server_script("host"));
     site.run(&server_script("site"));
@@ -69,6 +73,8 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
     check_network();
     check_site();
     assert_contains(&host.run("heddle doctor || true"), "route_swarm_subnets = true");
+    host.run("(heddle doctor || true) | grep '^ok *firewall 10.0.1.0/24'");
+    assert_contains(&host.run("heddle explain tcp task 10.0.1.1:80"), "it is for the host");
 
     host.run("nft 'table ip site { chain f { type filter hook forward priority 0; ip saddr 10.0.1.5 drop; }; }'");
     assert_contains(&host.error_of(&curl("task", "198.51.100.7")), "timed out");

@@ -55,7 +55,10 @@ impl Flow {
     pub fn path_from_device(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet_from(device);
-        if is_local(self.destination)? {
+        // Of the packets within a network, only those for the gateway reach the kernel. A host that lacks that address DNATs them to itself.
+        let is_for_gateway =
+            Device::by_mark_towards(self.destination).is_some_and(|network| network.name == device);
+        if is_for_gateway || is_local(self.destination)? {
             return Ok(Onward::Local(Ruleset::load(link)?.evaluate(&packet)));
         }
         if let Some(sysctl) = disabled_forwarding(version, device) {

@@ -156,6 +156,16 @@ impl Device {
         Some(Self { name: netlink.link_at(index).ok()??.name, index })
     }
 
+    /// The device of the network that has an address and is not in the main routing table, if there is one.
+    pub fn by_mark_towards(address: IpAddr) -> Option<Self> {
+        let mut netlink = Netlink::open().ok()?;
+        let (_, index) =
+            netlink.marked_routes().ok()?.into_iter().find(|((first, length), _)| {
+                IpNet::new(*first, *length).is_ok_and(|subnet| subnet.contains(&address))
+            })?;
+        Some(Self { name: netlink.link_at(index).ok()??.name, index })
+    }
+
     /// The device name, padded with zeros to `IFNAMSIZ` bytes as the kernel compares it.
     fn padded_name(&self) -> Vec<u8> {
         self.name.bytes().chain([0; 16]).take(16).collect()
