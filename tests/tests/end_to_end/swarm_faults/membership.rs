@@ -198,11 +198,8 @@ fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
 fn the_underlay_is_the_data_path_while_the_node_is_in_the_swarm() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
-    for (host, number) in [(first, 1), (second, 2)] {
-        host.run(&format!(
-            "ip link add eth1 link eth0 up mtu 1400 type macvlan && \
-             ip address add fd00:67::{number}/64 dev eth1 nodad"
-        ));
+    swarm.add_private_lan();
+    for host in [first, second] {
         host.run(&block_command(4790));
     }
     first.run("docker swarm init --advertise-addr eth0 --data-path-addr fd00:67::1");
@@ -213,8 +210,8 @@ fn the_underlay_is_the_data_path_while_the_node_is_in_the_swarm() {
     first.run("docker network create --attachable --driver heddle:swarm mynet");
     first.run("docker run --detach --name server --network mynet web");
     second.run("docker run --detach --name client --network mynet web");
-    second.retry("docker exec client timeout 3 wget -qO- server");
-    assert_eq!(second.run("docker exec client cat /sys/class/net/eth0/mtu"), "1330");
+    second.retry("timeout 5 docker exec client wget -qO- server");
+    second.run("docker exec client ip link show eth0 | grep 'mtu 1330'");
 
     second.run("docker rm --force client && docker swarm leave");
     second.retry("heddle show ports | grep '^eth0 .*underlay'");
@@ -225,17 +222,15 @@ fn the_underlay_is_the_data_path_while_the_node_is_in_the_swarm() {
 fn the_cluster_survives_when_all_hosts_stop_naming_a_device_at_once() {
     let swarm = Swarm::install();
     let hosts = HOSTS.map(|host| swarm.host(host));
-    for (host, number) in hosts.iter().zip(1..) {
-        host.run(&format!(
-            "ip link add eth1 link eth0 up type macvlan && heddle setup --underlay eth0 && \
-             ip address add 198.51.100.{number}/24 dev eth1 && heddle reload"
-        ));
+    swarm.add_private_lan();
+    for host in hosts {
+        host.run("heddle setup --underlay eth0 && heddle reload");
     }
-    let flags = "--advertise-addr eth0 --data-path-addr eth1";
-    hosts[0].run(&format!("docker swarm init {flags}"));
-    for (host, role) in [(hosts[1], "manager"), (hosts[2], "worker")] {
+    hosts[0].run("docker swarm init --advertise-addr eth0 --data-path-addr fd00:67::1");
+    for (host, role) in [(1, "manager"), (2, "worker")] {
         let token = hosts[0].run(&format!("docker swarm join-token --quiet {role}"));
-        host.run(&format!("docker swarm join {flags} --token {token} {}", address(0)));
+        let join_args = format!("--data-path-addr fd00:67::{} {}", host + 1, address(0));
+        hosts[host].run(&format!("docker swarm join --token {token} {join_args}"));
     }
     swarm.wait_for_cluster(0, 3, 2);
     for host in hosts {
@@ -245,7 +240,7 @@ fn the_cluster_survives_when_all_hosts_stop_naming_a_device_at_once() {
     for host in hosts {
         host.run("sed -i '/^device/d' /etc/heddle/heddle.toml && heddle reload");
     }
-    hosts[2].retry("heddle cluster status | grep -c 'alive.*198.51.100' | grep 3");
+    hosts[2].retry("heddle cluster status | grep -c 'alive.*fd00:67' | grep 3");
 }
 
 #[test]

@@ -84,6 +84,18 @@ impl Swarm {
         install_on(self.host(host));
     }
 
+    /// Connects the hosts to a second LAN by `eth1`, with an MTU of 1,400 and the addresses fd00:67::1 and up.
+    pub(super) fn add_private_lan(&self) {
+        self.run_ip("link add private up type bridge");
+        for host in HOSTS {
+            let (machine, container) = self.hosts[host].as_ref().expect("the host has power");
+            let peer = format!("eth1 netns {}", container.netns_name());
+            self.run_ip(&format!("link add p{host} up master private type veth peer name {peer}"));
+            machine.run("ip link set eth1 up mtu 1400");
+            machine.run(&format!("ip address add fd00:67::{}/64 dev eth1 nodad", host + 1));
+        }
+    }
+
     pub(super) fn set_connected(&self, host: usize, is_connected: bool) {
         let master = if is_connected { "master lan" } else { "nomaster" };
         self.run_ip(&format!("link set {} {master}", host_name(host)));
