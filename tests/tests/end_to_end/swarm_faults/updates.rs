@@ -69,7 +69,7 @@ fn clients_keep_their_tasks_while_a_service_moves_to_another_network() {
     assert_eq!(clients.failures(&HOSTS, started), []);
 
     manager.run(&format!("{UPDATE} --label-add heddle.colour=red frontend"));
-    manager.retry("heddle doctor | grep 'service frontend.*colour'");
+    manager.retry("{ heddle doctor || true; } | grep 'service frontend.*colour'");
     manager.run("docker service rm frontend");
     for host in HOSTS {
         swarm.host(host).try_run("docker ps --quiet | xargs --no-run-if-empty docker kill");
