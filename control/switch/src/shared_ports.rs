@@ -23,18 +23,17 @@ struct Capacity {
 
 impl<'m> SharedPorts<'m> {
     pub(crate) fn of(model: &'m Model) -> Self {
-        let mut ports = BTreeMap::<PortKey, Vec<_>>::new();
+        let mut listed = Vec::new();
         for service in model.services.values().filter(|service| service.spec.host.is_some()) {
-            for key in service.ports.iter().filter_map(port_key) {
-                ports.entry(key).or_default().push((&**service, Capacity::default()));
-            }
+            listed.extend(service.ports.iter().filter_map(port_key).map(|key| (key, &**service)));
         }
-        ports.retain(|_, services| services.len() > 1);
-        for services in ports.values_mut() {
-            for (service, capacity) in services.iter_mut() {
-                *capacity = Capacity::of(model, service);
-            }
+        listed.sort_by_key(|(key, _)| *key);
+        let mut ports = BTreeMap::new();
+        for sharers in listed.chunk_by(|a, b| a.0 == b.0).filter(|sharers| sharers.len() > 1) {
+            let with_capacity = |&(_, service)| (service, Capacity::of(model, service));
+            let mut services: Vec<_> = sharers.iter().map(with_capacity).collect();
             services.sort_by_key(|(_, capacity)| Reverse(*capacity));
+            ports.insert(sharers[0].0, services);
         }
         Self(ports)
     }
