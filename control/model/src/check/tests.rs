@@ -104,13 +104,16 @@ fn check_warns_of_unreachable_service_backends() {
         backends = [
             { endpoint = "web-1" }, { endpoint = "wbe-1" }, { address = "10.9.9.9" },
             { address = "10.0.9.66:0" }, { address = "10.0.9.2" },
+            { endpoint = "www" }, { endpoint = "hunter2.password._label" },
         ]"#;
     let expected = [
         "backend `wbe-1` of service front is no endpoint of its network, and gets no connections yet",
         "backend `10.9.9.9` of service front is outside the network's subnets, and can never be reached",
         "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
         "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
+        "a label of service front selects no endpoint yet",
     ];
-    let text = [WEB_NETWORK, &port("web", "web-1", "address = \"10.0.9.65\""), service].concat();
+    let port_keys = "address = \"10.0.9.65\"\naliases = [\"www\"]";
+    let text = [WEB_NETWORK, &port("web", "web-1", port_keys), service].concat();
     assert_eq!(unresolved_references(&check_text(&text).unwrap().model), expected);
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use config::Rule;
+use config::container::is_label;
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 
@@ -45,7 +46,13 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         warnings.extend(service.spec.backends.iter().filter_map(|backend| {
             let (target, name) = (&backend.place, &service.spec.name);
             let warning = backend_warning(model, service, target)?;
-            Some(format!("backend `{target}` of service {name} {warning}"))
+            Some(match target {
+                // The warning goes to the log, and a label's value may be a secret.
+                BackendTarget::Endpoint(selector) if is_label(selector) => {
+                    format!("a label of service {name} selects no endpoint yet")
+                }
+                _ => format!("backend `{target}` of service {name} {warning}"),
+            })
         }));
     }
     warnings
@@ -92,6 +99,7 @@ fn backend_warning(
             "is outside the network's subnets, and can never be reached"
         }
         _ if model.resident(service.segment, target).is_some() => return None,
+        _ if !model.with_alias(service.segment, target).is_empty() => return None,
         _ => "is no endpoint of its network, and gets no connections yet",
     })
 }
