@@ -7,12 +7,12 @@ use super::stack::Driver;
 use super::swarm::Swarm;
 
 /// Lists one object per line. Chains and rules that serve all networks may appear with the first one, so the ruleset is reduced to the
-/// addresses and ports that a stack can have.
+/// addresses and ports that a stack can have. The same holds for the veth of flow offload, of which a host has one.
 const HOST_STATE: &str = r#"set -e
     docker network ls --format 'network {{.Name}}'
     docker ps --all --format 'container {{.Names}}'
     ls /run/docker/netns | sed 's/^/namespace /'
-    ip -brief link | awk '{ print "device", $1 }'
+    ip -brief link | sed -E '/^heddle-[0-9a-f]{8}@/d; s/ .*//; s/^/device /'
     { ip -4 route show table all; ip -6 route show table all; } | sed -E '/fe80::|ff00::/d; s/ linkdown//; s/^/route /'
     { ip -4 rule; ip -6 rule; } | sed 's/^/rule /'
     ss --no-header --listening --numeric --tcp --udp 'sport >= 8080 and sport < 32768' | awk '{ print "socket", $1, $5 }'

@@ -37,7 +37,6 @@ macro_rules! tests_of {
         use super::*;
 
         test_cases! {
-            #[ignore = "not yet part of the default run"]
             a_few_stacks: compare($driver, Topology::TwoCards, V4, 100..102),
             #[ignore = "it takes minutes: tests/run stacks"]
             one_card_ipv4: compare($driver, Topology::OneCard, V4, 0..13),
