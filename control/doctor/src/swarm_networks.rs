@@ -27,6 +27,8 @@ struct Listed {
     /// Empty until the swarm has allocated the network.
     driver: String,
     internal: bool,
+    #[serde(rename = "EnableIPv6")]
+    has_ipv6: bool,
     config_from: ConfigFrom,
     options: Option<BTreeMap<String, String>>,
 }
@@ -136,6 +138,10 @@ fn check_listed(network: &Listed, served: &BTreeMap<String, Keys>, state: &Path)
             Ok(error) => check.fail(
                 format!("heddle could not allocate it, so its tasks do not start: {error}"),
                 format!("correct that; then {RECREATE}"),
+            ),
+            Err(_) if network.has_ipv6 => check.warn(
+                "the swarm has not allocated it; Engine 28 cannot if it has an IPv6 `--subnet`",
+                format!("{RECREATE} without one, or see `journalctl -u docker` on the swarm's leader"),
             ),
             Err(_) => check.warn(
                 "the swarm has not allocated it, so its tasks do not start",

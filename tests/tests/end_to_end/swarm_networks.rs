@@ -94,29 +94,12 @@ fn the_swarms_list_of_networks_decides_their_settings_routes_and_removal() {
 fn containers_work_with_ipv6_and_with_several_subnets() {
     let testbed = start_swarm();
     let [manager, worker] = &testbed.hosts;
-    for flags in ["--ipv6", "--ipv6 --subnet 10.7.0.0/24 --subnet fd00:7::/64"] {
-        create(manager, "dual", flags);
-        // The engines give their first containers the same IPv6 address if they have the same subnet.
-        for (host, name) in [(manager, "far"), (worker, "one"), (worker, "two")] {
-            host.run(&format!("docker run -d --name {name} --hostname {name} --network dual web"));
-        }
-        worker.retry(&ping("one", &address_of(manager, "far", "IPAddress")));
-        manager.retry(&ping("far", &address_of(worker, "two", "IPAddress")));
-        worker.retry(&ping("one", ROUTER));
-        worker.run("docker exec one busybox httpd -p [::]:82 -h /www");
-        let url = format!("http://[{}]:82", address_of(worker, "one", "GlobalIPv6Address"));
-        assert!(worker.retry(&format!("docker exec two wget -qO- {url}")).starts_with("one "));
-        worker.run("docker rm --force one two");
-        manager.run("docker rm --force far");
-        manager.retry("docker network rm dual");
-        worker.retry("! docker network ls | grep dual");
-    }
-
+    check_ipv6(&testbed.hosts, "--ipv6");
     let flags = "--internal --subnet 10.8.0.0/24 --gateway 10.8.0.254 --ip-range 10.8.0.64/26 --subnet 10.9.0.0/24 \
                  --opt com.docker.network.driver.overlay.vxlanid_list=5000,5001";
-    create(manager, "two", flags);
-    manager.run("docker run -d --name first --network two --ip 10.8.0.70 web");
-    worker.run("docker run -d --name second --network two --ip 10.9.0.70 web");
+    create(manager, "wide", flags);
+    manager.run("docker run -d --name first --network wide --ip 10.8.0.70 web");
+    worker.run("docker run -d --name second --network wide --ip 10.9.0.70 web");
     worker.retry(&ping("second", "10.8.0.70"));
     manager.retry(&ping("first", "10.8.0.254"));
 
@@ -124,4 +107,27 @@ fn containers_work_with_ipv6_and_with_several_subnets() {
     create(manager, "derived", "--config-from template");
     manager.retry("(heddle doctor || true) | grep 'FAILED *network derived .*--config-from'");
     testbed.hosts.iter().for_each(Machine::remove_containers);
+}
+
+/// Both engines give their first container the same IPv6 address. Engine 28 allocates no such network, with any driver.
+#[test]
+#[ignore = "tests/run docker-slow"]
+fn engine_20_assigns_duplicate_addresses_from_an_ipv6_subnet() {
+    let testbed = start_swarm();
+    check_ipv6(&testbed.hosts, "--ipv6 --subnet 10.7.0.0/24 --subnet fd00:7::/64");
+    testbed.hosts.iter().for_each(Machine::remove_containers);
+}
+
+/// Checks that IPv4 works across the nodes of a network with IPv6, and IPv6 within a node.
+fn check_ipv6([manager, worker]: &[Machine; 2], flags: &str) {
+    create(manager, "dual", flags);
+    for (host, name) in [(manager, "far"), (worker, "one"), (worker, "two")] {
+        host.run(&format!("docker run -d --name {name} --hostname {name} --network dual web"));
+    }
+    worker.retry(&ping("one", &address_of(manager, "far", "IPAddress")));
+    manager.retry(&ping("far", &address_of(worker, "one", "IPAddress")));
+    worker.retry(&ping("one", ROUTER));
+    worker.run("docker exec one busybox httpd -p [::]:82 -h /www");
+    let url = format!("http://[{}]:82", address_of(worker, "one", "GlobalIPv6Address"));
+    assert!(worker.retry(&format!("docker exec two wget -qO- {url}")).starts_with("one "));
 }

@@ -19,6 +19,7 @@ const EXTRA_KEYS_CONFIG: &str = r#"
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
 swarm_setup = true
+route_swarm_subnets = false
 crypto = "aws-lc"
 offload = "off"
 big_tcp = true
@@ -89,6 +90,8 @@ gateway_mode  = "routed"
 gateway_mode6 = "nat-unprotected"
 masquerade    = false
 snat          = ["192.0.2.7"]
+swarm = "x5bq7"
+swarm_subnet = true
 
 [[remote]]
 network = "far"
