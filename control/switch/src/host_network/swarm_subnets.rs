@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use config::{Firewall, OUTSIDE, Routing};
+use config::{Firewall, GatewayMode, OUTSIDE, Routing};
 use hostnet::{Forward, Networks};
 use ipnet::IpNet;
 use model::Model;
@@ -58,9 +58,11 @@ impl HostNetwork {
         forwards
     }
 
-    /// Packets are marked by heddle's nftables rules, so without those a subnet needs the main table.
+    /// Packets are marked by heddle's nftables rules, so without those a subnet needs the main table. So does one that external hosts
+    /// reach at its own addresses.
     fn uses_marks(&self, routing: &Routing) -> bool {
         routing.is_swarm_subnet()
+            && routing.mode(true) == GatewayMode::Nat
             && !self.routes_swarm_subnets
             && self.settings.firewall != Firewall::Off
     }
