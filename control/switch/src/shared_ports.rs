@@ -3,8 +3,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use config::service::Listener;
+use dataplane::wire::protocol::UDP;
 use model::{BackendEligibility, Model, Service};
 
 /// A protocol, and the first port of a published range.
@@ -36,6 +38,10 @@ impl<'m> SharedPorts<'m> {
             ports.insert(sharers[0].0, services);
         }
         Self(ports)
+    }
+
+    pub(crate) fn contains(&self, listener: &Listener) -> bool {
+        !self.services(listener).is_empty()
     }
 
     /// Whether the port is shared, and another service is its primary one.
@@ -78,6 +84,19 @@ impl Capacity {
         }
         capacity
     }
+}
+
+/// The services that list one of the UDP ports of `service`, which may just have started or stopped being shared.
+pub(crate) fn udp_sharers<'m>(model: &'m Model, service: &Service) -> Vec<&'m Arc<Service>> {
+    let keys = service.ports.iter().filter_map(port_key);
+    let keys: Vec<_> = keys.filter(|(protocol, _)| *protocol == UDP).collect();
+    if keys.is_empty() || service.spec.host.is_none() {
+        return Vec::new();
+    }
+    let lists_one = |other: &&Arc<Service>| {
+        other.ports.iter().filter_map(port_key).any(|key| keys.contains(&key))
+    };
+    model.services.values().filter(lists_one).collect()
 }
 
 fn port_key(listener: &Listener) -> Option<PortKey> {

@@ -64,6 +64,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "post cluster/backup",
     r#"put swarm/nodes {"host": 1, "node": {"swarm": "s", "id": "n"}}"#,
     r#"put swarm/address {"address": null}"#,
+    r#"put swarm/data-path {"address": null, "bound": null}"#,
+    r#"put swarm/managers {"addresses": []}"#,
     r#"put swarm/network {"name": "far"}"#,
     "get swarm",
     "get swarm/services",

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use cluster::state::catalog::{CatalogChange, ServiceDefinition, SwarmObject};
 use config::service::{Listener, PortClaims, protocol_name};
+use dataplane::wire::protocol::TCP;
 use model::{Model, Origin};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,7 @@ struct SwarmDefinition {
     network: String,
     /// The virtual IP addresses.
     vips: Vec<IpAddr>,
-    /// The host ports that are published through this network, in the order of the service's `ports`.
+    /// The TCP ports of the hosts that are published through this network, in the order of the service's `ports`.
     published: Vec<u16>,
 }
 
@@ -210,7 +211,8 @@ impl SharedState {
     pub(crate) fn swarm_definitions(&self) -> SwarmDefinitions {
         let describe = |DefinedService { definition, spec }: &DefinedService| {
             let spec = spec.as_ref().ok()?;
-            let listeners = spec.ports.iter().filter(|listener| is_on_all_hosts(listener));
+            let listeners =
+                spec.ports.iter().filter(|port| port.protocol == TCP && is_on_all_hosts(port));
             Some(SwarmDefinition {
                 name: definition.name.clone(),
                 id: definition.swarm.as_ref()?.id.clone(),

@@ -134,6 +134,7 @@ pub(super) struct Spec {
 pub(super) struct Network {
     #[serde(alias = "ID")]
     pub(super) id: String,
+    pub(super) name: String,
     pub(super) driver: String,
     pub(super) internal: bool,
     pub(super) options: Option<NetworkOptions>,

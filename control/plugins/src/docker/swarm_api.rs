@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use client::objects::{ClusterRole, ServiceSpec};
 use client::{AsyncClient, Error};
 use config::Fingerprint;
+use dataplane::wire::protocol::TCP;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -84,7 +85,7 @@ pub(super) struct Definition {
     pub(super) id: String,
     pub(super) network: String,
     pub(super) vips: Vec<IpAddr>,
-    /// The host ports that are published through the network.
+    /// The TCP ports of the hosts that are published through the network.
     pub(super) published: Vec<u16>,
 }
 
@@ -92,7 +93,8 @@ impl SwarmService {
     /// The definition that results from this service.
     pub(super) fn to_definition(&self) -> Definition {
         let ports = config::Service::from_json(json!(self.spec)).map(|service| service.ports);
-        let published = ports.into_iter().flatten().filter_map(|listener| listener.published);
+        let published = ports.into_iter().flatten().filter(|listener| listener.protocol == TCP);
+        let published = published.filter_map(|listener| listener.published);
         Definition {
             name: self.spec.name.clone(),
             id: self.id.clone(),

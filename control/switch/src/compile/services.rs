@@ -1,7 +1,7 @@
 //! Compiles services into load-balancing tables: virtual IP addresses, published ports and their
 //! backends.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -23,7 +23,7 @@ use super::backends::backends;
 use super::host::address_slot;
 use super::{overlay, to_seconds};
 use crate::adjacency::PeerPaths;
-use crate::shared_ports::SharedPorts;
+use crate::shared_ports::{SharedPorts, udp_sharers};
 
 /// The next version of each service that is about to change; `None` if it will be removed.
 pub type NextServices = BTreeMap<String, Option<config::Service>>;
@@ -39,7 +39,8 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     let changed_services = || changes.iter().flat_map(services_of_change);
     let backend_services = changes.iter().flat_map(|change| model.backed_by(change));
     let (mut affected_networks, mut changed_names) = (BTreeSet::new(), BTreeSet::new());
-    for service in changed_services().chain(backend_services) {
+    let sharers = changed_services().flat_map(|service| udp_sharers(model, service));
+    for service in changed_services().chain(backend_services).chain(sharers) {
         affected_networks.insert(&*service.spec.network);
         changed_names.insert(&service.spec.name);
     }
@@ -187,6 +188,15 @@ pub(super) fn put_services<'m>(
     // Remember each service's compiled ports, so that they can share Maglev lookup tables.
     let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let next_version = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
+    // A UDP server that is bound to all addresses replies from the address of its default route, which source routes cannot change.
+    // A swarm's port is in that route's network, unless the network is internal or the port is moving between networks.
+    let shared_ports = LazyCell::new(|| SharedPorts::of(model));
+    let needs_on_link_client = |port: &ListenerConfig| {
+        let published = port.published.filter(|_| port.protocol == protocol::UDP);
+        published.is_some_and(|published| {
+            published.is_swarm && network.spec.internal || shared_ports.contains(port)
+        })
+    };
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
                    (is_v4, first_port, is_local),
@@ -197,7 +207,8 @@ pub(super) fn put_services<'m>(
         }
         let backends =
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
-        let settings = lb_settings(&service.spec.sharing, port.protocol);
+        let mut settings = lb_settings(&service.spec.sharing, port.protocol);
+        settings.masquerade |= needs_on_link_client(port);
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();

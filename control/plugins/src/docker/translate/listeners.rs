@@ -8,12 +8,12 @@ use dataplane::wire::protocol::{SCTP, TCP, UDP};
 
 use crate::docker::swarm_objects::PortConfig;
 
-/// Builds listeners that cover all ports, with a separate one for each of `ports` that is published in ingress mode.
+/// Builds listeners that cover all ports, with a separate one for each of `ports_of` a protocol that is published in ingress mode.
 ///
 /// The first listener of a target carries the connections of all its host ports, so those that are `published` already stay first. Without
 /// `is_complete`, the result suits hosts of version 0.3.0: it has no SCTP, and leaves further host ports of a target to Docker.
-pub(super) fn for_all_ports(
-    ports: &[PortConfig],
+pub(super) fn for_all_ports<'p>(
+    ports_of: impl Fn(u8) -> &'p [PortConfig],
     published: &[u16],
     is_complete: bool,
 ) -> Vec<Listener> {
@@ -21,7 +21,7 @@ pub(super) fn for_all_ports(
     for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {
         let range = |port, count| Listener { port, protocol, published: None, count };
         let mut last_port = 0;
-        for (target, mut host_ports) in host_ports_by_target(ports, name) {
+        for (target, mut host_ports) in host_ports_by_target(ports_of(protocol), name) {
             listeners.push(range(last_port + 1, target - 1 - last_port));
             host_ports.sort_by_key(|port| {
                 published.iter().position(|old| old == port).unwrap_or(usize::MAX)
@@ -82,7 +82,7 @@ mod tests {
                 Some(host_ports) => format!("{listener} at {host_ports}"),
                 None => listener.to_string(),
             };
-            let listeners = for_all_ports(&ports, published, is_complete);
+            let listeners = for_all_ports(|_| &ports, published, is_complete);
             listeners.iter().map(describe).collect::<Vec<_>>().join(", ")
         };
         let rest = "tcp 81 at 8081, tcp 82-65535, udp 1 at 7, udp 2-65534, udp 65535 at 8";

@@ -176,7 +176,7 @@ impl Translation {
             };
             let vip = source.vip_in(index, network);
             let mut options = labels.keys.clone();
-            let is_publishing = placement.publishing.contains(&network);
+            let is_publishing = |protocol| placement.publishes(network, protocol);
             let ports = source.listeners(index.context, &labels, is_publishing);
             options.insert("ports".to_owned(), ports.into_iter().map(Listener::to_json).collect());
             if let Some(drain) = source.drain_time() {
@@ -223,19 +223,25 @@ impl<'a> Source<'a> {
         old_vips.copied().filter(|vip| !index.allocated.contains(&(network.id, *vip))).collect()
     }
 
-    fn listeners(&self, context: &Context, labels: &Labels, is_publishing: bool) -> Vec<Listener> {
+    /// The listeners in a network. `is_publishing` says whether the published ports of a protocol go through it.
+    fn listeners(
+        &self,
+        context: &Context,
+        labels: &Labels,
+        is_publishing: impl Fn(u8) -> bool,
+    ) -> Vec<Listener> {
         let Some(listed) = &labels.ports else {
-            let ports = self.service.endpoint.ports.as_deref().filter(|_| is_publishing);
+            let ports = self.service.endpoint.ports.as_deref().unwrap_or_default();
             let mut published = self.definitions.iter().map(|definition| &definition.published[..]);
             let published = published.find(|ports| !ports.is_empty()).unwrap_or_default();
-            let is_complete = !context.has_older_hosts;
-            return listeners::for_all_ports(ports.unwrap_or_default(), published, is_complete);
+            let ports_of = |protocol| if is_publishing(protocol) { ports } else { &[] };
+            return listeners::for_all_ports(ports_of, published, !context.has_older_hosts);
         };
-        if is_publishing {
-            return listed.clone();
-        }
-        let targets = config::Service::distinct_listeners(listed);
-        targets.map(|listener| Listener { published: None, ..*listener }).collect()
+        let published = listed.iter().copied().filter(|listener| is_publishing(listener.protocol));
+        let others = config::Service::distinct_listeners(listed)
+            .filter(|listener| !is_publishing(listener.protocol))
+            .map(|listener| Listener { published: None, ..*listener });
+        published.chain(others).collect()
     }
 
     /// A drain time that outlasts the grace period of every task; `None` if the default does.

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use dataplane::wire::protocol::UDP;
+
 use super::{Index, Source};
 use crate::docker::engine_objects::Network;
 use crate::docker::swarm_objects::Task;
 
-/// A swarm network with heddle's driver. Networks sort by their suitability for published ports: those that are not internal come first.
+/// A swarm network with heddle's driver. Of a task's networks, the first in this type's order has its default route, unless that is internal
+/// (moby, `Endpoint.Less`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HeddleNetwork<'a> {
     is_internal: bool,
+    swarm_name: &'a str,
     pub(super) id: &'a str,
     /// The network's name in heddle.
     pub(super) name: &'a str,
@@ -21,7 +25,12 @@ impl<'a> HeddleNetwork<'a> {
     /// `None` if the network has another driver.
     pub(super) fn of(network: &'a Network) -> Option<Self> {
         let name = network.heddle_name()?;
-        Some(Self { is_internal: network.internal, id: &network.id, name })
+        Some(Self {
+            is_internal: network.internal,
+            swarm_name: &network.name,
+            id: &network.id,
+            name,
+        })
     }
 
     pub(super) fn short_id(self) -> &'a str {
@@ -31,8 +40,10 @@ impl<'a> HeddleNetwork<'a> {
 
 pub(super) struct Placement<'a> {
     pub(super) networks: Networks<'a>,
-    /// Those of `networks` through which published ports reach the tasks. There are several only after an update has removed one.
-    pub(super) publishing: Networks<'a>,
+    /// Those of `networks` through which published TCP ports reach the tasks. There are several only after an update has removed one.
+    tcp: Networks<'a>,
+    /// The same for UDP, which follows the tasks' default routes: a server that is bound to all addresses replies from that address.
+    udp: Networks<'a>,
 }
 
 impl<'a> Placement<'a> {
@@ -51,23 +62,41 @@ impl<'a> Placement<'a> {
         let are_outside: BTreeSet<_> =
             running_tasks.map(|task| networks_of(task).is_empty()).collect();
         if of_new_tasks.is_empty() || are_outside == BTreeSet::from([true]) {
-            return Self { networks, publishing: Networks::new() };
+            return Self { networks, tcp: Networks::new(), udp: Networks::new() };
         }
 
-        // A network keeps the ports while any task has it, because connections may go through it.
+        // A network keeps the TCP ports while any task has it, because connections may go through it.
         let has_ports = |network: &HeddleNetwork<'_>| {
             source.definition_in(*network).is_some_and(|old| !old.published.is_empty())
         };
-        let mut publishing: Networks<'_> = networks.iter().copied().filter(has_ports).collect();
-        if !index.context.has_shared_ports {
-            let network = publishing.intersection(&of_new_tasks).chain(&of_new_tasks).next();
-            return Self { publishing: network.copied().into_iter().collect(), networks };
+        let mut tcp: Networks<'_> = networks.iter().copied().filter(has_ports).collect();
+        if index.context.has_older_hosts {
+            // Their managers publish all ports in the first network of the service's list.
+            let first = source.service.network_ids().find_map(|id| *index.networks.get(id)?);
+            return Self {
+                networks,
+                tcp: Networks::from_iter(first),
+                udp: Networks::from_iter(first),
+            };
         }
+        if !index.context.has_shared_ports {
+            let tcp =
+                tcp.intersection(&of_new_tasks).chain(&of_new_tasks).take(1).copied().collect();
+            return Self { networks, tcp, udp: of_new_tasks.into_iter().take(1).collect() };
+        }
+        let mut udp = Networks::new();
         for required in [&of_new_tasks].into_iter().chain(&of_live_tasks) {
-            if publishing.is_disjoint(required) {
-                publishing.extend(required.intersection(&networks).next());
+            let first = required.intersection(&networks).next();
+            udp.extend(first);
+            if tcp.is_disjoint(required) {
+                tcp.extend(first);
             }
         }
-        Self { networks, publishing }
+        Self { networks, tcp, udp }
+    }
+
+    pub(super) fn publishes(&self, network: HeddleNetwork<'a>, protocol: u8) -> bool {
+        let networks = if protocol == UDP { &self.udp } else { &self.tcp };
+        networks.contains(&network)
     }
 }

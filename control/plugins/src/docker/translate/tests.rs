@@ -123,6 +123,27 @@ fn removed_network_keeps_its_vip_and_ports_until_its_last_task_has_stopped() {
 }
 
 #[test]
+fn udp_ports_follow_the_default_route_while_tcp_ports_stay() {
+    let mut cluster = Cluster::new();
+    let mut layout = |networks: &str, tasks: &[Value]| {
+        let mut service = service(networks);
+        let udp = json!({ "Protocol": "udp", "PublishMode": "ingress", "TargetPort": 53, "PublishedPort": 53 });
+        service["Endpoint"]["Ports"].as_array_mut().unwrap().push(udp);
+        let mut published = Vec::new();
+        for service in cluster.translate(service, tasks).services.into_values().flatten() {
+            let spec = config::Service::from_json(json!(service.spec)).unwrap();
+            let ports = spec.ports.iter().filter(|port| port.published.is_some());
+            published.extend(ports.map(|port| format!("{} {port}", spec.network)));
+        }
+        published.join(", ")
+    };
+    assert_eq!(layout("c", &[running("c", 3)]), "net-c tcp 80, net-c udp 53");
+    let tasks = [running("c", 3), running("bc", 4)];
+    assert_eq!(layout("bc", &tasks), "net-c tcp 80, net-c udp 53, net-b udp 53");
+    assert_eq!(layout("bc", &tasks[1..]), "net-c tcp 80, net-b udp 53");
+}
+
+#[test]
 fn older_hosts_get_each_port_in_one_network() {
     let mut cluster = Cluster(Context { has_older_hosts: true, ..Context::default() });
     cluster.layout("bc", &[running("bc", 3)]);
