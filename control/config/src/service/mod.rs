@@ -120,8 +120,14 @@ impl Service {
 
     /// The listeners at the virtual IP addresses. Of several that publish the same target, only the first is one.
     pub fn distinct_listeners(listeners: &[Listener]) -> impl Iterator<Item = &Listener> {
-        let mut targets = BTreeSet::new();
-        listeners.iter().filter(move |listener| targets.insert((listener.protocol, listener.port)))
+        let is_repeated = |index: usize, listener: &Listener| {
+            listener.published.is_some()
+                && listeners[..index].iter().any(|earlier| earlier.shares_target_with(*listener))
+        };
+        let distinct = listeners.iter().enumerate();
+        distinct
+            .filter(move |(index, listener)| !is_repeated(*index, listener))
+            .map(|(_, item)| item)
     }
 
     /// Whether the service only publishes ports of a single container, as `docker run -p` does, and so needs no load balancing.
