@@ -5,8 +5,9 @@
 //! so hosts agree without negotiation and nothing flaps. While no service is excluded, a changed
 //! one is applied without examining the others.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+mod claims;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,19 +15,19 @@ use base::clock::since_epoch;
 use cluster::HostId;
 use cluster::records::{self, FailingBackend};
 use cluster::state::members::Member;
-use config::service::{BackendTarget, PortClaims, protocol_name};
+use config::service::BackendTarget;
 use config::{Config, Problem};
 use model::{Desired, Model, Origin, Service, Stored};
 use serde_json::{Value, json};
 use switch::compile::NextServices;
 
-use super::catalog::{CLUSTER_OWNER, is_cluster_owned};
-use super::defined_services::is_same_service;
+use super::catalog::CLUSTER_OWNER;
 use super::host_ports::HostPorts;
 use super::state::{ClusterState, SharedState};
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_of};
 use crate::reconcile::{LocalState, ObjectMap};
 use crate::{Error, Kind};
+use claims::ClaimedResources;
 
 /// The maximum number of services, and of failing backends, that are accepted from one host.
 const MAX_SERVICES_PER_HOST: usize = 10_000;
@@ -502,52 +503,6 @@ fn to_local_spec(
 ) -> Option<config::Service> {
     let (host, network) = (Some(host.to_owned()), network_with_vni(model, vni)?.spec.name.clone());
     Some(config::Service { host, network, ..spec.clone() })
-}
-
-/// The names, VIPs and published ports that the accepted services use.
-#[derive(Default)]
-struct ClaimedResources {
-    by_name: HashMap<String, config::Service>,
-    vip_owners: HashMap<(String, IpAddr), String>,
-    ports: PortClaims,
-}
-
-impl ClaimedResources {
-    /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service already holds them, or an error that
-    /// describes the conflict.
-    fn claim(&mut self, service: config::Service) -> Result<bool, String> {
-        if let Some(other) = self.by_name.get(&service.name) {
-            let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
-            if is_cluster_copy
-                || (config::Service { host: other.host.clone(), ..service }) == *other
-            {
-                return Ok(false);
-            }
-            return Err(format!("its name is already used by {}", other.title()));
-        }
-        let vip_keys = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
-        let conflict = vip_keys().find_map(|key| Some((key.1, self.vip_owners.get(&key)?)));
-        if let Some((vip, owner)) = conflict {
-            return Err(format!("its address {vip} is already used by {owner}"));
-        }
-        // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
-        let mut own_ports = PortClaims::default();
-        for &listener in &service.ports {
-            let conflict = self.ports.conflict_for(&service, listener);
-            let conflict = conflict.or_else(|| own_ports.conflict(listener));
-            let Some((port, owner)) = conflict else {
-                own_ports.insert(listener, "the same service");
-                continue;
-            };
-            let protocol = protocol_name(listener.protocol);
-            return Err(format!("its published port {protocol} {port} is already used by {owner}"));
-        }
-        let owner = service.title();
-        self.vip_owners.extend(vip_keys().map(|address| (address, owner.clone())));
-        self.ports.insert_service(&service);
-        self.by_name.insert(service.name.clone(), service);
-        Ok(true)
-    }
 }
 
 /// The storage key of a remote service, which is never a valid user-given name.

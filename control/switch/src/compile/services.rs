@@ -188,15 +188,7 @@ pub(super) fn put_services<'m>(
     // Remember each service's compiled ports, so that they can share Maglev lookup tables.
     let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let next_version = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
-    // A UDP server that is bound to all addresses replies from the address of its default route, which source routes cannot change.
-    // A swarm's port is in that route's network, unless the network is internal or the port is moving between networks.
     let shared_ports = LazyCell::new(|| SharedPorts::of(model));
-    let needs_on_link_client = |port: &ListenerConfig| {
-        let published = port.published.filter(|_| port.protocol == protocol::UDP);
-        published.is_some_and(|published| {
-            published.is_swarm && network.spec.internal || shared_ports.contains(port)
-        })
-    };
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
                    (is_v4, first_port, is_local),
@@ -208,7 +200,7 @@ pub(super) fn put_services<'m>(
         let backends =
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
         let mut settings = lb_settings(&service.spec.sharing, port.protocol);
-        settings.masquerade |= needs_on_link_client(port);
+        settings.masquerade |= needs_on_link_client(network, port, || shared_ports.contains(port));
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
@@ -268,6 +260,18 @@ pub(super) fn put_services<'m>(
 
 type ListenerConfig = config::service::Listener;
 type PreviousService<'s> = Option<&'s Arc<Service>>;
+
+/// Whether a port's external clients must appear as the gateway. A UDP server that is bound to all addresses replies from the address of
+/// its default route, which source routes cannot change. A swarm's port is in that route's network, unless the network is internal or
+/// the port is moving between networks.
+fn needs_on_link_client(
+    network: &Network,
+    port: &ListenerConfig,
+    is_shared: impl FnOnce() -> bool,
+) -> bool {
+    let published = port.published.filter(|_| port.protocol == protocol::UDP);
+    published.is_some_and(|published| published.is_swarm && network.spec.internal || is_shared())
+}
 
 fn lb_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
     let defaults = Settings::of(protocol);

@@ -1,0 +1,55 @@
+//! Detects conflicts among the services that a host applies.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use config::service::{PortClaims, protocol_name};
+
+use crate::cluster::catalog::is_cluster_owned;
+use crate::cluster::defined_services::is_same_service;
+
+/// The names, VIPs and published ports that the accepted services use.
+#[derive(Default)]
+pub(super) struct ClaimedResources {
+    by_name: HashMap<String, config::Service>,
+    vip_owners: HashMap<(String, IpAddr), String>,
+    ports: PortClaims,
+}
+
+impl ClaimedResources {
+    /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service already holds them, or an error that
+    /// describes the conflict.
+    pub(super) fn claim(&mut self, service: config::Service) -> Result<bool, String> {
+        if let Some(other) = self.by_name.get(&service.name) {
+            let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
+            if is_cluster_copy
+                || (config::Service { host: other.host.clone(), ..service }) == *other
+            {
+                return Ok(false);
+            }
+            return Err(format!("its name is already used by {}", other.title()));
+        }
+        let vip_keys = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
+        let conflict = vip_keys().find_map(|key| Some((key.1, self.vip_owners.get(&key)?)));
+        if let Some((vip, owner)) = conflict {
+            return Err(format!("its address {vip} is already used by {owner}"));
+        }
+        // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
+        let mut own_ports = PortClaims::default();
+        for &listener in &service.ports {
+            let conflict = self.ports.conflict_for(&service, listener);
+            let conflict = conflict.or_else(|| own_ports.conflict(listener));
+            let Some((port, owner)) = conflict else {
+                own_ports.insert(listener, "the same service");
+                continue;
+            };
+            let protocol = protocol_name(listener.protocol);
+            return Err(format!("its published port {protocol} {port} is already used by {owner}"));
+        }
+        let owner = service.title();
+        self.vip_owners.extend(vip_keys().map(|address| (address, owner.clone())));
+        self.ports.insert_service(&service);
+        self.by_name.insert(service.name.clone(), service);
+        Ok(true)
+    }
+}
