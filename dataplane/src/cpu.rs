@@ -105,14 +105,28 @@ fn reported_frequency() -> Option<u64> {
 
 fn measured_frequency() -> u64 {
     const SAMPLE_TIME: Duration = Duration::from_millis(10);
-    let (start, start_tsc) = (Instant::now(), tsc());
+    let (start, start_tsc) = clock_and_tsc();
     while start.elapsed() < SAMPLE_TIME {
         std::hint::spin_loop();
     }
-    let (elapsed, end_tsc) = (start.elapsed(), tsc());
+    let (end, end_tsc) = clock_and_tsc();
     let ticks_per_second =
-        u128::from(end_tsc.wrapping_sub(start_tsc)) * 1_000_000_000 / elapsed.as_nanos();
+        u128::from(end_tsc.wrapping_sub(start_tsc)) * 1_000_000_000 / (end - start).as_nanos();
     u64::try_from(ticks_per_second).unwrap_or(u64::MAX)
+}
+
+/// The monotonic clock and [`tsc`] at the same time. The thread may be preempted between the two
+/// reads, so this returns the closest of several pairs.
+fn clock_and_tsc() -> (Instant, u64) {
+    const PAIRS: usize = 8;
+    let read = || {
+        let before = tsc();
+        let clock = Instant::now();
+        let after = tsc();
+        (after.wrapping_sub(before), clock, after)
+    };
+    let (_, clock, ticks) = (1..PAIRS).map(|_| read()).fold(read(), Ord::min);
+    (clock, ticks)
 }
 
 #[cfg(not(target_arch = "x86_64"))]
@@ -127,11 +141,12 @@ mod tests {
 
     #[test]
     fn tsc_advances_at_its_reported_frequency() {
-        let (start, start_tsc) = (Instant::now(), tsc());
+        let (start, start_tsc) = clock_and_tsc();
         while start.elapsed() < Duration::from_millis(20) {
             prefetch(&raw const start_tsc);
         }
-        let (elapsed, ticks) = (start.elapsed().as_secs_f64(), tsc() - start_tsc);
+        let (end, end_tsc) = clock_and_tsc();
+        let (elapsed, ticks) = ((end - start).as_secs_f64(), end_tsc - start_tsc);
         #[expect(clippy::cast_precision_loss, reason = "a ratio to within some percent")]
         let ratio = ticks as f64 / (tsc_frequency() as f64 * elapsed);
         assert!((0.8..1.25).contains(&ratio), "counted {ratio} times the expected ticks");
