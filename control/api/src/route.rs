@@ -46,6 +46,7 @@ enum Target<'a> {
     /// `/v1/swarm` or `/v1/swarm/RESOURCE`.
     Swarm(Option<&'a str>),
     Reload,
+    MigrateNetworks,
     Stop,
     Upgrade,
     Trace,
@@ -129,6 +130,7 @@ impl Api {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().ways())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
+            (&Method::POST, Target::MigrateNetworks) => self.migrate_networks(),
             (&Method::POST, Target::Stop) => stop_daemon(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),
@@ -187,6 +189,7 @@ impl<'a> Target<'a> {
             (_, Some(_)) => return None,
             ("service-names", _) => Self::ServiceNames,
             ("reload", _) => Self::Reload,
+            ("migrate-networks", _) => Self::MigrateNetworks,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,
             ("trace", _) => Self::Trace,

@@ -20,7 +20,7 @@
 //! | `data_path` | `SwarmAddresses`: a Docker swarm's addresses for this host, from which the underlay follows |
 //! | `keys` | `KeyExchange`: the handle of the key exchange thread |
 //! | `path_probes` | `PathProbes`: probes the paths to peers for `heddle doctor` |
-//! | `start`, [`reload`], `shutdown` | the life cycle |
+//! | `start`, [`reload`], `migration`, `shutdown` | the life cycle |
 //! | `change`, `kind`, `merge_patch`, `backends` | create, inspect, update and remove for the API |
 //! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
@@ -39,6 +39,7 @@ pub mod hot_restart;
 mod keys;
 mod kind;
 mod merge_patch;
+mod migration;
 mod path_probes;
 pub mod plugin_data;
 mod port_conflicts;
@@ -59,6 +60,7 @@ pub use cluster::tasks::SwarmTask;
 pub use data_path::UnderlayOverride;
 pub use error::Error;
 pub use kind::Kind;
+pub use migration::Migrated;
 pub use reload::Reloaded;
 pub use shutdown::{ShutdownMode, ShutdownSignal};
 

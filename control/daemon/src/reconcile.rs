@@ -175,7 +175,7 @@ impl LocalState {
             return Err(error);
         }
         self.switch.renew_way_out();
-        let result = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
+        let result = self.switch.secure();
         self.exit_on_error(result)?;
         (self.config, self.routings, self.objects) = (config, routings, objects);
         (self.validator, self.skipped_objects) = (full_plan.validator, full_plan.skipped);

@@ -116,10 +116,22 @@ fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -
              this device",
             network_names.join(", ")
         );
-        let fix = "adapt the rules that heddle's log names, then run `heddle reload`";
-        checks.push(new_check().warn(detail, fix));
+        checks.push(new_check().warn(detail, migration_advice(outside)));
     }
     checks
+}
+
+/// Lists what stops matching, or starts to match, when the networks leave the shared link.
+fn migration_advice(outside: &Outside) -> String {
+    let device = &outside.device;
+    let prefix = outside.device_prefix();
+    format!(
+        "check these, then run `heddle migrate-networks`: (1) repeat for {prefix}* every rule, set, `ip rule`, tc filter and \
+         firewalld zone that names {device}, ahead of any accept rule; (2) rules with a wildcard such as br-+ will match {prefix}*; \
+         (3) rules will see a published port's container address and port, so match the host port by --ctorigdstport; \
+         (4) this host and its other networks will reach a published port from the gateway's address, which an ACL that allows \
+         the subnet admits"
+    )
 }
 
 /// Warns if a firewall rule blocks a published port that heddle's userspace proxy serves. For a range, both ends are checked.

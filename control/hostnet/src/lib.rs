@@ -8,7 +8,6 @@
 //! | `setup`, `networks` | the desired state |
 //! | [`routes`] | which subnets the host gets a route to |
 //! | `devices`, `link` | the addresses of the networks' devices; the addresses and routes of the shared link |
-//! | `migration` | which networks stay on the shared link after an upgrade |
 //! | `ruleset` | heddle's nftables tables |
 //! | `forwarding` | the sysctls for IP forwarding |
 //! | [`firewall`] | allow rules in other firewalls, and the foreign rules that block |
@@ -22,7 +21,6 @@ pub mod firewall;
 mod forwarding;
 mod host;
 mod link;
-mod migration;
 mod networks;
 mod record;
 pub mod routes;

@@ -1,10 +1,10 @@
-//! `heddle reload`, `heddle stop` and `heddle upgrade`: API requests that control the daemon
+//! `heddle reload`, `stop`, `upgrade` and `migrate-networks`: API requests that control the daemon
 //! process.
 
 use std::path::{PathBuf, absolute};
 
 use client::Client;
-use daemon::Reloaded;
+use daemon::{Migrated, Reloaded};
 use daemon::hot_restart::Report;
 use hyper::Method;
 use serde_json::json;
@@ -38,6 +38,18 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     }
     let report: Report = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(upgrade_summary(&report))
+}
+
+pub(super) fn migrate_networks(client: &Client, json: bool) -> Result<(), Failure> {
+    let body = client.call(Method::POST, "/v1/migrate-networks", None)?;
+    if json {
+        return print_json(&body);
+    }
+    let migrated: Migrated = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
+    if migrated.networks.is_empty() {
+        return print("no network had to move; new networks get devices of their own");
+    }
+    print(format!("moved to devices of their own: {}", migrated.networks.join(", ")))
 }
 
 fn upgrade_summary(report: &Report) -> String {

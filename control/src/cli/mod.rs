@@ -113,6 +113,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Reload { json } => control::reload(&connect()?, json),
         Command::Stop { detach } => control::stop(&connect()?, detach),
         Command::Upgrade { binary, json } => control::upgrade(&connect()?, binary, json),
+        Command::MigrateNetworks { json } => control::migrate_networks(&connect()?, json),
         Command::Network(command) => objects::run(&connect()?, command),
         Command::Endpoint(command) => objects::run(&connect()?, command),
         Command::Peer(command) => objects::run(&connect()?, command),

@@ -49,7 +49,6 @@ impl Switch {
         self.parents.apply(self.inventory.model(), &self.plane, &self.ports, true);
         self.update_isolation();
         self.plane.follow_ports(&mut self.ports, false)?;
-        self.leave_shared_link(false)?;
         self.ports.open();
         Ok(())
     }

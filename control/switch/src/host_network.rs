@@ -1,6 +1,7 @@
 //! Keeps the host's own network stack in step with the model: its routes into networks, NAT, and
 //! published ports. The `hostnet` crate applies it to the kernel.
 
+mod migration;
 mod neighbors;
 mod networks;
 mod setup;
@@ -39,8 +40,8 @@ pub struct HostNetwork {
     pub(crate) host: Host,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
-    /// Whether this process has decided which networks keep using the shared link instead of their own devices.
-    is_migration_decided: bool,
+    /// Whether this process has logged that networks are still on the shared link.
+    has_warned_of_shared_link: bool,
     next_xdp_port_check: Option<Instant>,
 }
 
@@ -75,17 +76,6 @@ impl HostNetwork {
     /// The per-network devices and the DNAT targets of published ports that are applied to the kernel.
     pub fn networks(&self) -> &Networks {
         self.host.networks()
-    }
-
-    /// The networks created by an earlier release that still reach the host through the shared link, not a device of their own.
-    pub fn shared_networks(&self) -> &BTreeSet<String> {
-        self.host.shared_networks()
-    }
-
-    /// Records that the previous process routed the networks of `model` through the shared link.
-    pub fn inherit_networks(&mut self, model: &Model) {
-        let networks = setup::candidates(model).into_iter().map(|candidate| candidate.network);
-        self.host.inherit_networks(networks.collect());
     }
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
@@ -158,12 +148,6 @@ impl HostNetwork {
 }
 
 impl Switch {
-    /// Moves the networks of an earlier release from the shared link to their own devices, unless another
-    /// program's firewall rule matches that TAP. Without `is_requested`, a process decides this only once.
-    pub fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
-        self.host_updater().leave_shared_link(is_requested)
-    }
-
     /// Reapplies the host's rules and routes for egress and published ports.
     pub fn renew_way_out(&mut self) {
         self.host_updater().apply();
@@ -193,16 +177,8 @@ impl HostUpdater<'_> {
     pub(crate) fn begin_change(&mut self, changes: &[Change], model: &Model) {
         // Record released addresses before routes change: an address needs conntrack clean-up only if the host routed its network.
         self.host_network.record_addresses(changes);
-        for change in changes {
-            if let Change::NetworkRemoved(old) = change
-                && !model.networks.contains_key(&old.spec.name)
-            {
-                self.host_network.host.forget_network(&old.spec.name);
-            }
-        }
-        // Do not migrate networks during a hot restart: the old process uses the shared link until it exits.
-        let has_migrated = !self.plane.is_heir() && self.try_migrate_networks(model, false);
-        if has_migrated || changes.iter().any(affects_routes) {
+        self.host_network.update_shared_networks(changes, model);
+        if changes.iter().any(affects_routes) {
             self.choose_routes(model);
         }
         self.host_network.update_neighbors(changes, [self.model, model]);
@@ -263,6 +239,7 @@ impl HostUpdater<'_> {
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.
     pub(crate) fn maintain(&mut self) -> Result<(), SwitchError> {
         let (now, model) = (Instant::now(), self.model);
+        self.host_network.warn_of_shared_link(model);
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(model);
         if is_rerouted {
             self.publish_host_routes(model)?;
@@ -295,24 +272,6 @@ impl HostUpdater<'_> {
     fn update_proxy(&mut self, model: &Model) {
         let forwards = networks::port_forwards(model, self.host_network.routes());
         self.ports.reservations.set_forwards(self.host_network.for_proxy(model, forwards));
-    }
-
-    fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
-        let model = self.model;
-        if self.try_migrate_networks(model, is_requested) {
-            self.choose_routes(model);
-            // Apply the host's rules before publishing the tables, so that they are in place for the new devices' first packets.
-            self.apply();
-            self.publish_host_routes(model)?;
-            self.apply();
-        }
-        Ok(())
-    }
-
-    fn try_migrate_networks(&mut self, model: &Model, is_requested: bool) -> bool {
-        let HostNetwork { host, settings, is_migration_decided, .. } = &mut self.host_network;
-        (!std::mem::replace(is_migration_decided, true) || is_requested)
-            && host.migrate_shared_networks(settings, &networks::mapped_ports(model), is_requested)
     }
 
     /// Returns whether the set of routed subnets has changed.

@@ -53,6 +53,7 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get trace?count=0",
     "get capture?port=all&count=0",
     "post reload",
+    "post migrate-networks",
     "post cluster/init",
     "get cluster",
     r#"post cluster/token {"role": "worker", "rotate": true}"#,

@@ -103,7 +103,7 @@ impl LocalState {
         (self.validator, self.skipped_objects) = (validator, skipped);
         self.log_skipped_objects();
         plan.next.forget_owners();
-        if self.stored_devices.iter().any(|device| self.is_shared_link(device)) {
+        if self.had_only_shared_link() {
             self.switch.host_network.inherit_networks(plan.next.model());
         }
         if !self.switch.plane.is_heir() {
@@ -174,6 +174,16 @@ impl LocalState {
             self.switch.ports.clear(device.clone());
             self.departing_devices.push(device.clone());
         }
+    }
+
+    /// Whether the previous process connected the host to its networks without giving them devices of their own.
+    fn had_only_shared_link(&self) -> bool {
+        let is_host_port = |device: &DeviceLocation| {
+            let endpoint = device.alias.strip_prefix(self.switch.instance());
+            endpoint.is_some_and(config::Outside::is_host_port)
+        };
+        self.stored_devices.iter().any(|device| self.is_shared_link(device))
+            && !self.stored_devices.iter().any(is_host_port)
     }
 
     fn is_shared_link(&self, device: &DeviceLocation) -> bool {

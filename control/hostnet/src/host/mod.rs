@@ -1,6 +1,7 @@
 //! Applies a [`Setup`] to the kernel, and restores it after other programs' changes.
 
 mod conntrack;
+mod migration;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use config::{Firewall, Outside};
+use config::Firewall;
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
 use ipnet::IpNet;
@@ -17,8 +18,7 @@ use netdev::netlink::nftables::Nftables;
 use netdev::netlink::paths::{Monitor, RouteEvents};
 
 use crate::devices::{Devices, Error};
-use crate::firewall::{Access, MappedPort, Watcher};
-use crate::migration::{self, PendingMigration};
+use crate::firewall::{Access, Watcher};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict};
 use crate::ruleset::TableWithSets;
@@ -40,7 +40,8 @@ pub struct Host {
     state_dir: Option<PathBuf>,
     record: Record,
     route_choice: Choice,
-    migration: PendingMigration,
+    /// Whether there was no `host.json`, as after release 147231e.
+    has_no_record: bool,
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
     own_devices: BTreeSet<String>,
     /// The applied setup; `None` while heddle does not have the shared link's TAP open.
@@ -70,13 +71,15 @@ pub struct Host {
 impl Host {
     /// Loads the stored host state from a state directory.
     pub fn open(directory: &Path) -> Self {
-        let (record, migration) = Record::load(directory);
+        let stored = Record::load(directory);
+        let has_no_record = stored.is_none();
+        let record = stored.unwrap_or_else(Record::for_this_boot);
         let mut devices = Devices::default();
         devices.own_subnets.extend(record.routed.keys());
         Self {
             state_dir: Some(directory.into()),
             record,
-            migration,
+            has_no_record,
             devices,
             firewall_watcher: Watcher::new(directory),
             ..Self::default()
@@ -101,51 +104,6 @@ impl Host {
     /// Sets the names of the networks' devices, for the next [`Host::choose_routes`].
     pub fn set_bridges(&mut self, bridges: Vec<String>) {
         self.own_devices = bridges.into_iter().collect();
-    }
-
-    /// The networks created by an earlier release that still reach the host through the shared link, not a device of their own.
-    pub fn shared_networks(&self) -> &BTreeSet<String> {
-        self.record.shared.as_ref().unwrap_or(&self.migration.networks)
-    }
-
-    /// Sets the networks that a previous process routed through the shared link. Used only if that process left no `host.json`.
-    pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
-        if std::mem::take(&mut self.migration.has_no_record) {
-            (self.record.shared, self.migration.networks) = (None, networks);
-        }
-    }
-
-    /// Moves networks from the shared link to their own devices, unless another program's firewall rule matches the shared link. After one
-    /// refusal it tries again only if `is_requested`, because rules vanish briefly while a firewall reloads. Returns whether the networks
-    /// moved.
-    pub fn migrate_shared_networks(
-        &mut self,
-        outside: &Outside,
-        ports: &[MappedPort],
-        is_requested: bool,
-    ) -> bool {
-        let networks = self.shared_networks().clone();
-        let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
-        let keeps_link =
-            migration::keeps_shared_link(&networks, outside, ports, needs_reload && !is_requested);
-        let has_migrated = !keeps_link && !networks.is_empty();
-        self.set_shared_networks(if keeps_link { networks } else { BTreeSet::new() });
-        has_migrated
-    }
-
-    /// Records a network's removal, so that a new network with its name gets a device of its own.
-    pub fn forget_network(&mut self, network: &str) {
-        if let Some(mut networks) = self.record.shared.clone() {
-            networks.remove(network);
-            self.set_shared_networks(networks);
-        }
-    }
-
-    fn set_shared_networks(&mut self, networks: BTreeSet<String>) {
-        if self.record.shared.as_ref() != Some(&networks) {
-            self.record.shared = Some(networks);
-            self.log_result("write host.json", self.save_state());
-        }
     }
 
     /// Sets the permanent neighbour entry of an address on a network's device, or removes any entry of it.
@@ -193,7 +151,7 @@ impl Host {
                 .into_iter()
                 .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
             self.stale.removed_subnets.extend(removed_routes.map(|(prefix, _)| prefix));
-            self.log_result("write host.json", self.save_state());
+            self.save_record();
         }
         std::mem::replace(&mut self.route_choice, choice).routed != self.route_choice.routed
     }
@@ -398,6 +356,10 @@ impl Host {
         };
         let result = configure(&mut self.link_ifindex);
         self.log_result("configure the host's addresses and routes", result);
+    }
+
+    fn save_record(&mut self) {
+        self.log_result("write host.json", self.save_state());
     }
 
     fn save_state(&self) -> std::io::Result<()> {

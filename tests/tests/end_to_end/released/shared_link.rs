@@ -15,6 +15,8 @@ test_each_release! {
     networks_get_their_devices_and_keep_their_connections,
     #[ignore = "it needs the released binary: tests/run released"]
     a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade,
+    #[ignore = "it needs the released binary: tests/run released"]
+    rules_that_heddle_does_not_recognise_still_apply_after_an_upgrade,
 }
 
 fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
@@ -22,6 +24,9 @@ fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
         let mut testbed = start(&release.binary(), kind);
         let mut streams = open_streams(&testbed);
         testbed.upgrade_from(0, &release.binary());
+        streams.extend(open_streams(&testbed));
+        assert!(!has_gateway_device(&testbed));
+        assert_contains(&testbed.on(0).run("migrate-networks"), "web");
         wait_until("the network has its device", || has_gateway_device(&testbed));
         streams.extend(open_streams(&testbed));
         streams.iter_mut().for_each(round_trip);
@@ -42,16 +47,38 @@ fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release:
     wait_until("the log names the rule", || testbed.log_of(testbed.host(0)).contains(warning));
     let report = testbed.host(0).output(&mut testbed.on(0).command("doctor")).stdout;
     assert_contains(&String::from_utf8_lossy(&report), warning);
+    assert_contains(&String::from_utf8_lossy(&report), "heddle migrate-networks");
     testbed.on(0).run("reload");
     assert!(is_blocked(&testbed) && !has_gateway_device(&testbed));
     streams.extend(open_streams(&testbed));
 
     testbed.host(0).sh(&drop_rule_for("br-hd-+"));
-    testbed.on(0).run("reload");
+    testbed.on(0).run("migrate-networks");
     wait_until("the network has its device", || has_gateway_device(&testbed));
     assert!(is_blocked(&testbed));
     streams.extend(open_streams(&testbed));
     streams.iter_mut().for_each(round_trip);
+}
+
+fn rules_that_heddle_does_not_recognise_still_apply_after_an_upgrade(release: &Release) {
+    let nft_rule = |family: &str, hook: &str, rule: &str| {
+        format!("nft 'table {family} own {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}'")
+    };
+    let rules = [
+        format!("ip rule add iif heddle-out ipproto tcp dport {BLOCKED_PORT} prohibit"),
+        nft_rule("netdev", "ingress device heddle-out", &format!("tcp dport {BLOCKED_PORT}")),
+        nft_rule("inet", "forward", &format!("iifname . tcp dport {{ heddle-out . {BLOCKED_PORT} }}")),
+    ];
+    for rule in rules {
+        let mut testbed = start(&release.binary(), Kind::VethByPacketSockets);
+        testbed.host(0).sh(&rule);
+        let mut streams = open_streams(&testbed);
+        assert!(is_blocked(&testbed), "{rule}");
+        testbed.upgrade_from(0, &release.binary());
+        testbed.on(0).run("reload");
+        assert!(is_blocked(&testbed) && !has_gateway_device(&testbed), "{rule}");
+        streams.iter_mut().for_each(round_trip);
+    }
 }
 
 /// A host with one endpoint, which has a published port, and a host outside.

@@ -1,0 +1,88 @@
+//! Moves the networks of an upgraded host from the shared link, `heddle-out`, to devices of their own.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use config::{OUTSIDE, Routing};
+use model::{Change, Model, Network};
+
+use super::{HostNetwork, HostUpdater, networks, setup};
+use crate::{Switch, SwitchError};
+
+impl HostNetwork {
+    /// The networks that reach the host through the shared link, not a device of their own.
+    pub fn shared_networks(&self) -> &BTreeSet<String> {
+        self.host.shared_networks()
+    }
+
+    /// Records that the previous process routed the networks of `model` through the shared link.
+    pub fn inherit_networks(&mut self, model: &Model) {
+        let networks = setup::candidates(model).into_iter().map(|candidate| candidate.network);
+        self.host.inherit_networks(networks.collect());
+    }
+
+    pub(super) fn update_shared_networks(&mut self, changes: &[Change], model: &Model) {
+        let mut added = Vec::new();
+        for change in changes {
+            match change {
+                Change::NetworkRemoved(old) if !model.networks.contains_key(&old.spec.name) => {
+                    self.host.forget_network(&old.spec.name);
+                }
+                Change::NetworkAdded(new) if can_use_shared_link(model, new) => {
+                    added.push(new.spec.name.as_str());
+                }
+                _ => {}
+            }
+        }
+        self.host.add_networks(added.into_iter());
+    }
+
+    /// Logs once per process that a migration is pending.
+    pub(super) fn warn_of_shared_link(&mut self, model: &Model) {
+        if self.host.awaits_migration() && !self.has_warned_of_shared_link {
+            self.has_warned_of_shared_link = true;
+            self.host.warn_of_shared_link(&self.settings, &networks::mapped_ports(model));
+        }
+    }
+}
+
+impl Switch {
+    /// Moves all networks from the shared link to their own devices, and returns their names. The inner error is that of the
+    /// state directory; nothing has changed then.
+    pub fn migrate_networks(&mut self) -> Result<io::Result<BTreeSet<String>>, SwitchError> {
+        let moved = self.host_network.host.leave_shared_link();
+        if moved.as_ref().is_ok_and(|networks| !networks.is_empty()) {
+            self.host_updater().reroute()?;
+        }
+        Ok(moved)
+    }
+
+    /// Calls [`Switch::migrate_networks`] if `is_requested`.
+    #[deprecated(since = "0.4.0", note = "use `migrate_networks`")]
+    pub fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
+        if is_requested && let Err(error) = self.migrate_networks()? {
+            tracing::warn!(%error, "cannot write host.json; the networks stay on the shared link");
+        }
+        Ok(())
+    }
+}
+
+impl HostUpdater<'_> {
+    fn reroute(&mut self) -> Result<(), SwitchError> {
+        let model = self.model;
+        self.choose_routes(model);
+        // Apply the host's rules before publishing the tables, so that they are in place for the new devices' first packets.
+        self.apply();
+        self.publish_host_routes(model)?;
+        self.apply();
+        Ok(())
+    }
+}
+
+/// A named bridge and the settings for NAT and gateway modes need the network's own device.
+fn can_use_shared_link(model: &Model, network: &Network) -> bool {
+    let spec = &network.spec;
+    spec.name != OUTSIDE
+        && spec.bridge().is_none()
+        && *model.routing(&spec.name) == Routing::DEFAULT
+}
