@@ -38,4 +38,12 @@ impl Endpoint {
     pub fn is_host_port(&self) -> bool {
         config::Outside::is_host_port(&self.spec.name)
     }
+
+    /// The namespace into which a container engine has moved the device.
+    pub fn engine_netns(&self) -> Option<&config::Netns> {
+        match &self.spec.device {
+            config::Device::Handover { netns, .. } => netns.as_ref(),
+            _ => None,
+        }
+    }
 }

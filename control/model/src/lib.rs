@@ -132,6 +132,16 @@ impl Model {
         self.endpoints.get(&Outside::host_port_name(network))
     }
 
+    /// The endpoints that an engine's container has in networks other than that of `endpoint`. It visits all endpoints.
+    pub fn in_other_networks(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Endpoint>> {
+        let netns = endpoint.engine_netns();
+        self.endpoints.values().filter(move |other| {
+            netns.is_some()
+                && other.engine_netns() == netns
+                && other.spec.network != endpoint.spec.network
+        })
+    }
+
     /// A network's NAT and gateway mode settings.
     pub fn routing(&self, network: &str) -> &Routing {
         static DEFAULT: Routing = Routing::DEFAULT;

@@ -200,7 +200,8 @@ pub(super) fn put_services<'m>(
         let backends =
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
         let mut settings = lb_settings(&service.spec.sharing, port.protocol);
-        settings.masquerade |= needs_on_link_client(network, port, || shared_ports.contains(port));
+        settings.masquerade |= is_published_udp(port)
+            && (needs_on_link_client(model, network, service, port) || shared_ports.contains(port));
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
@@ -261,16 +262,24 @@ pub(super) fn put_services<'m>(
 type ListenerConfig = config::service::Listener;
 type PreviousService<'s> = Option<&'s Arc<Service>>;
 
-/// Whether a port's external clients must appear as the gateway. A UDP server that is bound to all addresses replies from the address of
-/// its default route, which source routes cannot change. A swarm's port is in that route's network, unless the network is internal or
-/// the port is moving between networks.
+/// A UDP server that is bound to all addresses replies from the address of its route to the client, which source routes cannot change.
+fn is_published_udp(port: &ListenerConfig) -> bool {
+    port.protocol == protocol::UDP && port.published.is_some()
+}
+
+/// Whether a swarm's task may have no route to an external client through this network: it has no default route there, or the client's
+/// address may lie in the subnet of another of its networks. A task's networks never change.
 fn needs_on_link_client(
+    model: &Model,
     network: &Network,
+    service: &model::Service,
     port: &ListenerConfig,
-    is_shared: impl FnOnce() -> bool,
 ) -> bool {
-    let published = port.published.filter(|_| port.protocol == protocol::UDP);
-    published.is_some_and(|published| published.is_swarm && network.spec.internal || is_shared())
+    let local_endpoint = |target| model.resident(service.segment, target)?.endpoint;
+    let mut endpoints = service.targets().filter_map(local_endpoint);
+    port.published.is_some_and(|published| published.is_swarm)
+        && (network.spec.internal
+            || endpoints.any(|endpoint| model.in_other_networks(endpoint).next().is_some()))
 }
 
 fn lb_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {

@@ -1,5 +1,6 @@
 //! Source routes in the containers of an engine that are backends of a published service. A backend sees its external
 //! client's address, so without them it would reply by its default route, which may be another network's or missing.
+//! A client's address may also lie in the subnet of another of the container's networks, so they override the routes to those too.
 //!
 //! The engine configures the device, so the routes can be added only once it has brought the device up.
 
@@ -21,6 +22,9 @@ pub(crate) struct ReplyRoutes {
     pending: BTreeSet<String>,
 }
 
+/// A source address, and the address and prefix length of a subnet.
+type Override = (IpAddr, (IpAddr, u8));
+
 struct RoutedDevice {
     netns: PathBuf,
     index: u32,
@@ -30,6 +34,7 @@ impl ReplyRoutes {
     /// Notes the endpoints that have become backends, and removes the routes of those that are gone.
     pub(crate) fn follow(&mut self, changes: &[Change], model: &Model) {
         for change in changes {
+            self.follow_other_endpoints(change);
             match change {
                 Change::ServiceAdded(service) | Change::ServiceChanged { new: service, .. }
                     if needs_routes(service) =>
@@ -55,17 +60,30 @@ impl ReplyRoutes {
         for name in std::mem::take(&mut self.pending) {
             let Some(endpoint) = model.endpoints.get(&name) else { continue };
             let Some(network) = model.networks.get(&endpoint.spec.network) else { continue };
-            let config::Device::Handover { netns: Some(netns), .. } = &endpoint.spec.device else {
-                continue;
-            };
+            let Some(netns) = endpoint.engine_netns() else { continue };
             let alias = device_alias(instance, endpoint);
-            match add_routes(netns_path(netns), &alias, &source_routes(endpoint, network)) {
+            let routes = source_routes(endpoint, network);
+            let overrides = overrides(model, endpoint, &routes);
+            match add_routes(netns_path(netns), &alias, &routes, &overrides) {
                 Ok(Some(device)) => _ = self.installed.insert(name, device),
                 Ok(None) => _ = self.pending.insert(name),
                 Err(error) => tracing::warn!(endpoint = name, %error,
                     "cannot add a source route; published ports reach the container only through its default route"),
             }
         }
+    }
+
+    /// Requests the routes of a container again when it joins or leaves a network.
+    fn follow_other_endpoints(&mut self, change: &Change) {
+        let (Change::EndpointAdded(endpoint)
+        | Change::EndpointChanged { new: endpoint, .. }
+        | Change::EndpointRemoved(endpoint)) = change
+        else {
+            return;
+        };
+        let Some(netns) = endpoint.engine_netns().map(netns_path) else { return };
+        let in_container = self.installed.iter().filter(|(_, device)| device.netns == netns);
+        self.pending.extend(in_container.map(|(name, _)| name.clone()));
     }
 
     fn request(&mut self, endpoint: &Endpoint) {
@@ -93,11 +111,26 @@ fn needs_routes(service: &Service) -> bool {
     service.spec.is_published() && !service.spec.is_container_port()
 }
 
+/// Pairs the source of each route with the subnets of the container's other networks.
+fn overrides(model: &Model, endpoint: &Endpoint, routes: &[(IpAddr, IpAddr)]) -> Vec<Override> {
+    let mut overrides = Vec::new();
+    for subnet in model.in_other_networks(endpoint).flat_map(|other| &other.addresses) {
+        let sources = routes.iter().map(|(source, _)| *source);
+        let is_affected = |source: &IpAddr| {
+            source.is_ipv4() == subnet.addr().is_ipv4() && !subnet.contains(source)
+        };
+        let destination = (subnet.network(), subnet.prefix_len());
+        overrides.extend(sources.filter(is_affected).map(|source| (source, destination)));
+    }
+    overrides
+}
+
 /// Adds the routes; `None` if the device is not yet up in the namespace.
 fn add_routes(
     netns: PathBuf,
     alias: &str,
     routes: &[(IpAddr, IpAddr)],
+    overrides: &[Override],
 ) -> Result<Option<RoutedDevice>, DeviceError> {
     let Some(mut netlink) = open_if_present(&netns)? else { return Ok(None) };
     let mut links = netlink.links()?.into_iter();
@@ -105,6 +138,7 @@ fn add_routes(
         return Ok(None);
     };
     netlink.set_source_routes(link.index, routes)?;
+    netlink.set_source_route_overrides(link.index, overrides)?;
     Ok(Some(RoutedDevice { netns, index: link.index }))
 }
 

@@ -38,6 +38,27 @@ impl Netlink {
         result
     }
 
+    /// Makes the device's source routes override the main table's routes to some subnets. Each entry is a source address and a subnet's
+    /// address and prefix length. It replaces the device's earlier entries.
+    pub fn set_source_route_overrides(
+        &mut self,
+        index: u32,
+        overrides: &[(IpAddr, (IpAddr, u8))],
+    ) -> Result<(), Error> {
+        let table = TABLE_ID_BASE + index;
+        for rule in self.rules_of(index)? {
+            let entry = source_of(&rule).zip(destination_of(&rule));
+            if let Some((source, subnet)) = entry.filter(|entry| !overrides.contains(entry)) {
+                self.remove_rule(index, override_rule(source, subnet, table))?;
+            }
+        }
+        for &(source, subnet) in overrides {
+            let rule = override_rule(source, subnet, table);
+            self.add_if_missing("add a rule for", index, NewRule(rule))?;
+        }
+        Ok(())
+    }
+
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
         let table = TABLE_ID_BASE + index;
         for &(source, gateway) in routes {
@@ -89,24 +110,57 @@ impl Netlink {
         should_remove: impl Fn(IpAddr) -> bool,
     ) -> Result<(), Error> {
         let table = TABLE_ID_BASE + index;
-        let name = format!("device {index}");
-        let context = Context { operation: "list the rules for", device: &name };
-        for entry in self.dump(context, &GetRule(RuleMessage::default()))? {
-            let NewRule(entry) = entry else { continue };
-            if !entry.attributes.contains(&RuleAttribute::Table(table)) {
+        for entry in self.rules_of(index)? {
+            let Some(source) = source_of(&entry).filter(|source| should_remove(*source)) else {
                 continue;
-            }
-            let source = entry.attributes.iter().find_map(|attribute| match attribute {
-                RuleAttribute::Source(source) => Some(*source),
-                _ => None,
-            });
-            let Some(source) = source.filter(|source| should_remove(*source)) else { continue };
-            for rule in source_rules(source, table) {
-                self.remove_if_present("remove a rule for", index, DelRule(rule), &[Errno::NOENT])?;
-            }
+            };
+            let rules = match destination_of(&entry) {
+                Some(subnet) => vec![override_rule(source, subnet, table)],
+                None => source_rules(source, table).into(),
+            };
+            rules.into_iter().try_for_each(|rule| self.remove_rule(index, rule))?;
         }
         Ok(())
     }
+
+    fn remove_rule(&mut self, index: u32, rule: RuleMessage) -> Result<(), Error> {
+        self.remove_if_present("remove a rule for", index, DelRule(rule), &[Errno::NOENT])
+    }
+
+    /// The policy rules that look up a device's table.
+    fn rules_of(&mut self, index: u32) -> Result<Vec<RuleMessage>, Error> {
+        let table = RuleAttribute::Table(TABLE_ID_BASE + index);
+        let name = format!("device {index}");
+        let context = Context { operation: "list the rules for", device: &name };
+        let messages = self.dump(context, &GetRule(RuleMessage::default()))?;
+        let own_rule = |message| match message {
+            NewRule(rule) if rule.attributes.contains(&table) => Some(rule),
+            _ => None,
+        };
+        Ok(messages.into_iter().filter_map(own_rule).collect())
+    }
+}
+
+fn source_of(rule: &RuleMessage) -> Option<IpAddr> {
+    rule.attributes.iter().find_map(|attribute| match attribute {
+        RuleAttribute::Source(source) => Some(*source),
+        _ => None,
+    })
+}
+
+fn destination_of(rule: &RuleMessage) -> Option<(IpAddr, u8)> {
+    rule.attributes.iter().find_map(|attribute| match attribute {
+        RuleAttribute::Destination(address) => Some((*address, rule.header.dst_len)),
+        _ => None,
+    })
+}
+
+/// A rule that looks up packets from `source` to a subnet in `table`, ahead of the [`source_rules`].
+fn override_rule(source: IpAddr, (address, length): (IpAddr, u8), table: u32) -> RuleMessage {
+    let mut rule = rule_message(source, table, RULE_PRIORITY - 1);
+    rule.header.dst_len = length;
+    rule.attributes.push(RuleAttribute::Destination(address));
+    rule
 }
 
 /// Builds the two policy rules for a source address: look up the main table, ignoring its default route, and then `table`.
@@ -164,7 +218,15 @@ mod tests {
         assert_eq!(hop("203.0.113.1", None), default, "other sources use the default route");
         assert_eq!(hop("2001:db8:9::1", None), None);
         assert_eq!(hop("192.0.2.7", Some(pairs[0].0)), None, "an on-link host needs no gateway");
+        let other_subnet = [(routes[0].0, (parse_ip("198.51.100.0"), 24))];
+        for (overrides, expected) in [(&[][..], None), (&other_subnet, Some(routes[0].1))].repeat(2)
+        {
+            namespace.with_netlink(|nl| nl.set_source_route_overrides(index, overrides).unwrap());
+            assert_eq!(hop("198.51.100.7", Some(pairs[0].0)), expected);
+            assert_eq!(hop("198.51.100.7", None), None, "other sources stay on the link");
+        }
         apply_routes(&routes[1..]);
+        assert!(!namespace.ip("rule").contains("198.51.100.0"));
         assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), default);
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         namespace.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
