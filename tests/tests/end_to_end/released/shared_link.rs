@@ -62,12 +62,18 @@ fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release:
 
 fn rules_that_heddle_does_not_recognise_still_apply_after_an_upgrade(release: &Release) {
     let nft_rule = |family: &str, hook: &str, rule: &str| {
-        format!("nft 'table {family} own {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}'")
+        format!(
+            "nft 'table {family} own {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}'"
+        )
     };
     let rules = [
         format!("ip rule add iif heddle-out ipproto tcp dport {BLOCKED_PORT} prohibit"),
         nft_rule("netdev", "ingress device heddle-out", &format!("tcp dport {BLOCKED_PORT}")),
-        nft_rule("inet", "forward", &format!("iifname . tcp dport {{ heddle-out . {BLOCKED_PORT} }}")),
+        nft_rule(
+            "inet",
+            "forward",
+            &format!("iifname . tcp dport {{ heddle-out . {BLOCKED_PORT} }}"),
+        ),
     ];
     for rule in rules {
         let mut testbed = start(&release.binary(), Kind::VethByPacketSockets);

@@ -217,7 +217,9 @@ impl Layout {
         let port = format!("{}-vpn0", namespace.name());
         let udp_port = 51820 + host;
         let start = |end: &Container, device: &str, peer: String, address: String| {
-            let mut socat = Command::new("socat");
+            // A real-time process, like a kernel's VPN. Otherwise a busy machine delays packets for seconds, and hosts appear dead.
+            let mut socat = Command::new("chrt");
+            socat.args(["--fifo", "1", "socat"]);
             socat.arg(format!("TUN,tun-name={device},iff-no-pi,iff-up"));
             // SO_RCVBUFFORCE, so that a relay that waits for the CPU loses no packets.
             socat.arg(format!(
