@@ -4,8 +4,8 @@
 use std::path::{PathBuf, absolute};
 
 use client::Client;
-use daemon::{Migrated, Reloaded};
 use daemon::hot_restart::Report;
+use daemon::{Migrated, Reloaded};
 use hyper::Method;
 use serde_json::json;
 

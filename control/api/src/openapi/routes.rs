@@ -177,7 +177,8 @@ fn process_routes() -> Vec<Operation> {
     let upgrade_summary =
         "Replace the daemon with a new process without packet loss. Requires root.";
     let secrets_summary = "Get the keys of all security associations. Requires root.";
-    let migrate_summary = "Move an upgraded host's networks from `heddle-out` to their own devices.";
+    let migrate_summary =
+        "Move an upgraded host's networks from `heddle-out` to their own devices.";
     vec![
         Operation::new("post", "/v1/migrate-networks", migrate_summary)
             .returns(response::<Migrated>())

@@ -5,6 +5,10 @@ use std::time::Duration;
 /// The interval between polls as a multiple of a poll's duration. It limits the load on a large swarm.
 const INTERVAL_FACTOR: u32 = 10;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// The same two values while a service changes. The engine stops a task 2 s after the swarm has decided to (moby, `controller.Shutdown`),
+/// and a poll within that time is the only notice.
+const SHORT_INTERVAL_FACTOR: u32 = 2;
+const MIN_SHORT_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum timeout is short because a request that Docker forwards to a failed swarm leader blocks for 20 s, even after an election.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,8 +30,16 @@ impl Pacing {
 
     /// The interval before the next poll. It grows only after two consecutive successful polls that were slow.
     pub(super) fn interval(&self) -> Duration {
-        (self.last_two_polls[0].min(self.last_two_polls[1]) * INTERVAL_FACTOR)
-            .clamp(MIN_INTERVAL, MAX_INTERVAL)
+        (self.poll_duration() * INTERVAL_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)
+    }
+
+    /// The interval while a service changes. It is never longer than [`Pacing::interval`].
+    pub(super) fn short_interval(&self) -> Duration {
+        (self.poll_duration() * SHORT_INTERVAL_FACTOR).clamp(MIN_SHORT_INTERVAL, MAX_INTERVAL)
+    }
+
+    fn poll_duration(&self) -> Duration {
+        self.last_two_polls[0].min(self.last_two_polls[1])
     }
 
     /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker Engine can respond.
@@ -48,6 +60,15 @@ mod tests {
             pacing.interval().as_secs()
         });
         assert_eq!(intervals, [1, 1, 1, 1, 3, 3, 5, 1]);
+    }
+
+    #[test]
+    fn polls_of_half_a_second_still_give_notice_while_a_service_changes() {
+        let mut pacing = Pacing::default();
+        let duration = Duration::from_millis(500);
+        (0..2).for_each(|_| pacing.record_poll(duration, true));
+        assert_eq!(pacing.interval(), MAX_INTERVAL);
+        assert!(pacing.short_interval() + duration < Duration::from_secs(2));
     }
 
     #[test]

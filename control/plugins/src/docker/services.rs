@@ -1,7 +1,7 @@
 //! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker provides no
 //! load balancer for VIPs and published ports on a plug-in's network.
 //!
-//! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm manager.
+//! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm manager, more often while a service changes.
 //! Every manager's watcher submits the services to the cluster, which owns them. On every node, the
 //! watcher also announces the local [`tasks`].
 
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use client::AsyncClient;
 use client::objects::ClusterRole;
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use super::engine::{Engine, EngineError};
 use super::engine_objects::{Network, NodeState, Swarm};
@@ -22,6 +23,7 @@ use super::pacing::Pacing;
 use super::problems::Problems;
 use super::swarm_api::{self, Services, Status};
 use super::swarm_networks::SwarmNetworks;
+use super::swarm_objects::Service;
 use super::tasks;
 use super::translate::{Context, SwarmObjects, Translation, translate};
 use crate::Error;
@@ -85,6 +87,7 @@ struct SwarmSnapshot {
     swarm: String,
     translation: Translation,
     networks: Vec<Network>,
+    is_updating: bool,
     /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to the stale
     /// side of a swarm that was split by `--force-new-cluster`.
     awaits_promotion: bool,
@@ -110,16 +113,22 @@ impl Watcher {
     /// Keeps heddle's services and backends in sync with the swarm, until the future is dropped.
     pub async fn watch(self) {
         let tasks = tasks::report_tasks(self.engine.clone(), self.client.clone());
-        tokio::join!(self.sync_services(), tasks);
+        let service_changed = Notify::new();
+        let events = notify_of_service_events(self.engine.clone(), &service_changed);
+        tokio::join!(self.sync_services(&service_changed), tasks, events);
     }
 
-    async fn sync_services(mut self) {
+    async fn sync_services(mut self, service_changed: &Notify) {
         let mut pacing = Pacing::default();
+        // The swarm changes a service's tasks just after the event, so the poll that it causes may be too early.
+        let mut follows_event = false;
+        let mut is_updating = false;
         loop {
             let started = Instant::now();
             let poll_result = timeout(pacing.timeout(), self.poll()).await;
             let poll_result = poll_result.unwrap_or(Err(SyncError::Timeout));
             pacing.record_poll(started.elapsed(), poll_result.is_ok());
+            is_updating = poll_result.as_ref().map_or(is_updating, |snapshot| snapshot.is_updating);
             let result = match poll_result {
                 Ok(snapshot) => self.reconcile(snapshot).await,
                 // An unreachable Docker Engine is no error while there are no services: it may be installed or started later.
@@ -131,7 +140,12 @@ impl Watcher {
                 Err(error) => Err(error),
             };
             self.report(result).await;
-            tokio::time::sleep(pacing.interval()).await;
+            sleep(pacing.short_interval()).await;
+            let mut remaining = pacing.interval() - pacing.short_interval();
+            if follows_event || is_updating {
+                remaining = Duration::ZERO;
+            }
+            follows_event = timeout(remaining, service_changed.notified()).await.is_ok();
         }
     }
 
@@ -139,12 +153,12 @@ impl Watcher {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
         // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
-        let (swarm, translation, networks) = match state {
+        let (swarm, translation, objects) = match state {
             NodeState::Manager => {
                 let swarm = self.engine.get_json::<Swarm>("/swarm").await?.id;
                 let context = self.context(&status, &swarm).await?;
                 let objects = self.fetch_objects().await?;
-                (swarm, translate(&objects, &context), objects.networks)
+                (swarm, translate(&objects, &context), objects)
             }
             _ => Default::default(),
         };
@@ -157,7 +171,8 @@ impl Watcher {
             revision: status.revision,
             swarm,
             translation,
-            networks,
+            is_updating: objects.services.iter().any(Service::is_updating),
+            networks: objects.networks,
             awaits_promotion,
         })
     }
@@ -270,6 +285,17 @@ impl Watcher {
         }
         self.reported_problems = problems;
     }
+}
+
+async fn notify_of_service_events(engine: Engine, service_changed: &Notify) {
+    let follow = async || {
+        let mut events = engine.events(&json!({ "type": ["service"] })).await?;
+        while events.next_batch().await?.is_some() {
+            service_changed.notify_one();
+        }
+        Ok(())
+    };
+    tasks::retry_event_stream("follow the swarm's services", follow).await;
 }
 
 #[cfg(test)]

@@ -20,6 +20,13 @@ pub(super) struct Service {
     pub(super) id: String,
     pub(super) spec: ServiceSpec,
     pub(super) endpoint: Endpoint,
+    update_status: Option<UpdateStatus>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct UpdateStatus {
+    state: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -116,6 +123,12 @@ struct Attachment {
 }
 
 impl Service {
+    /// Whether an update or a rollback is replacing its tasks.
+    pub(super) fn is_updating(&self) -> bool {
+        let state = self.update_status.as_ref().map(|status| &*status.state);
+        matches!(state, Some("updating" | "rollback_started"))
+    }
+
     /// The IDs of the networks that new tasks get.
     pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
         let current = self.spec.task_template.networks.as_ref().filter(|list| !list.is_empty());

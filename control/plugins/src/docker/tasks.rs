@@ -1,16 +1,17 @@
 //! Announces this node's swarm tasks as backends. It follows the local engine's container events, so
 //! it needs no manager. While the engine is down, the last announcement stays in force.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use super::driver::object_name;
-use super::engine::{Engine, EngineError};
+use super::engine::{Engine, EngineError, Events};
 use super::engine_objects::{Container, Event};
 use super::services::SyncError;
 use super::signals::is_stop_signal;
@@ -43,11 +44,28 @@ struct StopSettings {
     stop_signal: String,
 }
 
+/// Follows this node's tasks. Docker Engine answers slowly about a container that is stopping, so events, lists and announcements do
+/// not wait for each other.
+#[derive(Default)]
+struct LocalTasks {
+    known: watch::Sender<Known>,
+    list_outdated: Notify,
+}
+
+#[derive(Default)]
+struct Known {
+    /// `None` until the engine has listed them.
+    containers: Option<Vec<Container>>,
+    /// The stop signal of each container, by ID.
+    stop_signals: BTreeMap<String, String>,
+    stopping: Stopping,
+}
+
 /// Reports this node's swarm tasks to the daemon whenever they change, until the future is dropped.
 pub(super) async fn report_tasks(engine: Engine, client: AsyncClient) {
-    let mut stopping = Stopping::new();
-    let announce_tasks = async || announce_on_events(&engine, &client, &mut stopping).await;
-    retry_event_stream("announce this node's swarm tasks", announce_tasks).await;
+    let tasks = LocalTasks::default();
+    let follow = async || tasks.follow(&engine, &client).await;
+    retry_event_stream("announce this node's swarm tasks", follow).await;
 }
 
 /// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct error once.
@@ -70,35 +88,90 @@ pub(super) async fn retry_event_stream(
     }
 }
 
-/// Reports this node's swarm tasks to the daemon after each event, until Docker Engine ends the stream.
-async fn announce_on_events(
-    engine: &Engine,
-    client: &AsyncClient,
-    stopping: &mut Stopping,
-) -> Result<(), SyncError> {
-    let event_names = ["start", "health_status", "kill", "die", "pause", "unpause"];
-    let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": event_names });
-    let mut events = engine.events(&filters).await?;
-    let (filters, mut last_tasks) = (json!({ "label": [SERVICE_LABEL] }), None);
-    loop {
-        let containers = engine.containers(&filters).await?;
-        let now = Instant::now();
-        stopping.retain(|_, until| *until > now);
-        let tasks: Vec<_> =
-            containers.iter().flat_map(|container| container_tasks(container, stopping)).collect();
-        if last_tasks.as_ref() != Some(&tasks) {
-            swarm_api::put_swarm(client, "tasks", &json!({ "tasks": tasks })).await?;
-            last_tasks = Some(tasks);
+impl LocalTasks {
+    /// Runs until Docker Engine ends the event stream.
+    async fn follow(&self, engine: &Engine, client: &AsyncClient) -> Result<(), SyncError> {
+        let names = ["start", "health_status", "kill", "die", "pause", "unpause"];
+        let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": names });
+        let events = engine.events(&filters).await?;
+        self.known.send_modify(|known| known.containers = None);
+        tokio::select! {
+            result = self.follow_events(events) => result,
+            result = self.follow_list(engine) => result,
+            result = self.announce(client) => result,
         }
-        let next_expiry = stopping.values().map(|until| *until - now).min();
-        let wait = next_expiry.map_or(RESYNC_INTERVAL, |expiry| expiry.min(RESYNC_INTERVAL));
-        let Ok(batch) = timeout(wait, events.next_batch()).await else { continue };
-        let Some(batch) = batch? else { return Ok(()) };
-        for event in batch {
-            if is_stop_event(engine, &event).await {
-                stopping.insert(event.actor.id, Instant::now() + SIGNAL_DRAIN_TIME);
+    }
+
+    async fn follow_events(&self, mut events: Events) -> Result<(), SyncError> {
+        while let Some(batch) = events.next_batch().await? {
+            self.known.send_modify(|known| known.note_stops(batch));
+            self.list_outdated.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn follow_list(&self, engine: &Engine) -> Result<(), SyncError> {
+        let filters = json!({ "label": [SERVICE_LABEL] });
+        loop {
+            let containers = engine.containers(&filters).await?;
+            let mut new_ids: BTreeSet<_> = containers.iter().map(|item| item.id.clone()).collect();
+            self.known.send_modify(|known| {
+                known.containers = Some(containers);
+                known.stop_signals.retain(|id, _| new_ids.remove(id));
+            });
+            for id in new_ids {
+                self.learn_stop_signal(engine, id).await;
+            }
+            _ = timeout(RESYNC_INTERVAL, self.list_outdated.notified()).await;
+        }
+    }
+
+    /// A failed request is repeated after the next list, unless the container is gone.
+    async fn learn_stop_signal(&self, engine: &Engine, id: String) {
+        let path = format!("/containers/{id}/json");
+        if let Ok(Inspected { config }) = engine.get_json(&path).await {
+            self.known.send_modify(|known| _ = known.stop_signals.insert(id, config.stop_signal));
+        }
+    }
+
+    async fn announce(&self, client: &AsyncClient) -> Result<(), SyncError> {
+        let mut changes = self.known.subscribe();
+        let mut announced = None;
+        loop {
+            let now = Instant::now();
+            self.known.send_modify(|known| known.stopping.retain(|_, until| *until > now));
+            let tasks = changes.borrow_and_update().tasks();
+            if tasks != announced {
+                swarm_api::put_swarm(client, "tasks", &json!({ "tasks": tasks })).await?;
+                announced = tasks;
+            }
+            let next_expiry = changes.borrow().stopping.values().min().copied();
+            let deadline = next_expiry.unwrap_or(now + RESYNC_INTERVAL);
+            _ = timeout_at(deadline.into(), changes.changed()).await;
+        }
+    }
+}
+
+impl Known {
+    fn note_stops(&mut self, events: Vec<Event>) {
+        for event in events {
+            if self.is_stop_event(&event) {
+                self.stopping.insert(event.actor.id, Instant::now() + SIGNAL_DRAIN_TIME);
             }
         }
+    }
+
+    fn is_stop_event(&self, event: &Event) -> bool {
+        let signal = event.actor.attributes.get("signal").and_then(|number| number.parse().ok());
+        let Some(signal) = signal.filter(|_| event.action == "kill") else {
+            return event.action == "die";
+        };
+        is_stop_signal(signal, self.stop_signals.get(&event.actor.id).map_or("", String::as_str))
+    }
+
+    fn tasks(&self) -> Option<Vec<Task>> {
+        let tasks_of = |container| container_tasks(container, &self.stopping);
+        Some(self.containers.as_ref()?.iter().flat_map(tasks_of).collect())
     }
 }
 
@@ -108,19 +181,6 @@ pub(super) async fn wait_until_no_tasks(engine: &Engine) {
     let has_task = |list: Vec<Container>| list.iter().any(|item| service_of(item).is_some());
     while engine.containers(&filters).await.is_ok_and(has_task) {
         sleep(RETRY_INTERVAL / 10).await;
-    }
-}
-
-async fn is_stop_event(engine: &Engine, event: &Event) -> bool {
-    let signal = event.actor.attributes.get("signal").and_then(|number| number.parse().ok());
-    let Some(signal) = signal.filter(|_| event.action == "kill") else {
-        return event.action == "die";
-    };
-    let path = format!("/containers/{}/json", event.actor.id);
-    match engine.get_json::<Inspected>(&path).await {
-        Ok(container) => is_stop_signal(signal, &container.config.stop_signal),
-        // The container is gone already.
-        Err(_) => true,
     }
 }
 
@@ -178,6 +238,20 @@ mod tests {
         assert_eq!(unsignalled("Up 2 seconds (unhealthy)"), [TaskState::Stopping]);
         let signalled = Stopping::from([("c1".to_owned(), Instant::now())]);
         assert_eq!(states(&name, "Up 2 seconds (healthy)", &signalled), [TaskState::Stopping]);
+    }
+
+    #[test]
+    fn stop_events_are_recognised_without_a_request_to_the_engine() {
+        let mut known = Known::default();
+        known.stop_signals.insert("nginx".to_owned(), "SIGQUIT".to_owned());
+        let stops = |id: &str, action: &str, signal: &str| {
+            let actor = json!({ "ID": id, "Attributes": { "signal": signal } });
+            let event = json!({ "Type": "container", "Action": action, "Actor": actor });
+            known.is_stop_event(&serde_json::from_value(event).unwrap())
+        };
+        assert!(stops("nginx", "kill", "3") && !stops("nginx", "kill", "15"));
+        assert!(stops("other", "kill", "15") && !stops("other", "kill", "3"));
+        assert!(stops("nginx", "die", "") && !stops("nginx", "start", ""));
     }
 
     #[test]
