@@ -9,7 +9,7 @@ use cluster::state::catalog::CatalogChange;
 use cluster::state::permissions::Denial;
 use daemon::{Kind, graceful};
 use hyper::StatusCode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::response::{ApiResponse, Reply};
 use super::{Api, wait_while};
@@ -88,6 +88,18 @@ impl Api {
             _ => self.daemon.borrow_mut().remove(kind, name)?,
         }
         Ok(ApiResponse::empty())
+    }
+
+    /// Fails unless a new endpoint would get its addresses. Like a new endpoint, it may lease a block from the cluster's managers.
+    pub(crate) async fn check_addresses(&self, network: &str) -> Reply {
+        if self.daemon.borrow().switch().inventory.model().networks.contains_key(network) {
+            let mut endpoint =
+                json!({ "name": "check", "network": network, "kind": "tap", "netns": "check" });
+            self.allocate_for_object(Kind::Endpoint, &mut endpoint).await?;
+        }
+        self.daemon.borrow().inspect(Kind::Network, network)?;
+        let result = self.daemon.borrow().check_addresses(network);
+        result.map(|()| ApiResponse::empty()).map_err(ApiResponse::conflict)
     }
 
     pub(crate) async fn reload(&self) -> Reply {

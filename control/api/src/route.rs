@@ -41,6 +41,8 @@ enum Target<'a> {
     /// The names of the services. Unlike their list, it needs no pass over the conntrack table.
     ServiceNames,
     Records(RecordPath<'a>),
+    /// `/v1/networks/NAME/check-addresses`.
+    AddressCheck(&'a str),
     /// `/v1/cluster/ACTION`.
     Cluster(&'a str),
     /// `/v1/swarm` or `/v1/swarm/RESOURCE`.
@@ -120,6 +122,7 @@ impl Api {
             }
             (&Method::PATCH, Target::Object(kind, name)) => self.update(kind, name, body).await,
             (&Method::DELETE, Target::Object(kind, name)) => self.remove(kind, name).await,
+            (&Method::POST, Target::AddressCheck(network)) => self.check_addresses(network).await,
             (&Method::GET, Target::Trace) => self.trace(query),
             (&Method::GET, Target::Capture) => self.capture(query),
             (&Method::DELETE, Target::Capture) => self.end_capture(),
@@ -168,8 +171,12 @@ impl<'a> Target<'a> {
     }
 
     fn parse(path: &'a str) -> Option<Self> {
-        if let Some(records) = path.strip_prefix("/v1/networks/").and_then(RecordPath::parse) {
+        let in_network = path.strip_prefix("/v1/networks/");
+        if let Some(records) = in_network.and_then(RecordPath::parse) {
             return Some(Self::Records(records));
+        }
+        if let Some(network) = in_network.and_then(|rest| rest.strip_suffix("/check-addresses")) {
+            return Some(Self::AddressCheck(network));
         }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
         let (first, name) = (parts.next()?, parts.next());

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -30,6 +30,16 @@ impl AsyncClient {
     pub async fn network(&self, name: &str) -> Result<Option<Network>, Error> {
         let json = self.get_optional(&format!("/v1/networks/{name}")).await?;
         Ok(json.map(Network::from_keys).transpose()?)
+    }
+
+    /// Fails if a new endpoint would get no address in a network. It succeeds for a network that does not exist, and with a daemon
+    /// before version 0.4.0.
+    pub async fn check_addresses(&self, network: &str) -> Result<(), Error> {
+        let path = format!("/v1/networks/{network}/check-addresses");
+        match self.call(Method::POST, &path, None).await {
+            Err(Error::Rejected { status: StatusCode::METHOD_NOT_ALLOWED, .. }) => Ok(()),
+            result => none_if_not_found(result).map(drop),
+        }
     }
 
     /// Creates a network from the settings of a `[[network]]` configuration table.

@@ -3,7 +3,10 @@
 
 use std::sync::Arc;
 
+use base::clock::since_epoch;
 use cluster::AddressBlock;
+use config::Family;
+use model::ipam;
 use model::{Model, Origin, Remote, Stored};
 use serde_json::Value;
 use switch::plane::Port;
@@ -48,6 +51,19 @@ impl Daemon {
         let mut body = self.editable_body(kind, name).ok()?.clone();
         merge(&mut body, patch.clone());
         Some(body)
+    }
+
+    /// Fails if a new endpoint of a network on this host would get no address of one of its IP versions.
+    pub fn check_addresses(&self, network: &str) -> Result<(), ipam::Error> {
+        let subnets = self.local.model().networks.get(network).map(|found| &found.spec.subnets);
+        let mut trial = self.switch().inventory.ipam().clone();
+        let has_subnet = |family: &Family| {
+            subnets.into_iter().flatten().any(|subnet| Family::of(subnet.prefix.addr()) == *family)
+        };
+        for family in [Family::V4, Family::V6].into_iter().filter(has_subnet) {
+            trial.allocate(network, family, "check", since_epoch())?;
+        }
+        Ok(())
     }
 
     /// Creates and stores an object. Returns its name.

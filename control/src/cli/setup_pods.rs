@@ -2,11 +2,13 @@
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 use std::{env, fs, io};
 
 use config::Config;
 use ipnet::IpNet;
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::args::CONFIG_PATH;
 use super::{Failure, print};
@@ -16,6 +18,10 @@ const POD_NETWORK: &str = "pods";
 const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
 /// The paths at which cargo and the distribution package install `heddle-cni`, relative to the directory of `heddle`.
 const PLUGIN_BINARIES: [&str; 2] = ["heddle-cni", "../lib/cni/heddle"];
+/// The upstream path of the plug-in for host ports, and Debian's.
+const PORTMAP_PATHS: [&str; 2] = ["/opt/cni/bin/portmap", "/usr/lib/cni/portmap"];
+/// The first version of CNI in which a runtime sends STATUS.
+const STATUS_VERSION: &str = "1.1.0";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PodNetwork {
@@ -71,17 +77,15 @@ impl PodNetwork {
         link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
         let conflist_path = cni::source_conflist_path(Path::new(CONFIG_PATH));
         if !conflist_path.exists() {
-            // containerd 1.6 supports no CNI version after 1.0.0. Host ports use `portmap`, as with flannel:
-            // its rules work with kube-proxy's.
-            let conflist = json!({
-                "cniVersion": "1.0.0",
-                "name": POD_NETWORK,
-                "plugins": [
-                    { "type": "heddle", "driver": "overlay", "capabilities": { "bandwidth": true } },
-                    { "type": "portmap", "capabilities": { "portMappings": true } },
-                ],
-            });
-            let result = fs::write(&conflist_path, format!("{conflist:#}\n"));
+            let has_status = portmap_supports(STATUS_VERSION);
+            if !has_status {
+                print(format!(
+                    "the plug-in `portmap` is missing or lacks CNI {STATUS_VERSION}, so the node stays Ready while heddle is down; \
+                     with a current one, add \"{STATUS_VERSION}\" to `cniVersions` in {}",
+                    conflist_path.display()
+                ))?;
+            }
+            let result = fs::write(&conflist_path, format!("{:#}\n", conflist(has_status)));
             result.map_err(|error| Failure::of_file(&conflist_path, error))?;
         }
         print(format!(
@@ -98,6 +102,39 @@ impl PodNetwork {
         }
         Ok(())
     }
+}
+
+/// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the highest of `cniVersions`, for all plug-ins.
+/// Host ports use `portmap`, as with flannel: its rules work with kube-proxy's.
+fn conflist(has_status: bool) -> Value {
+    let versions = ["1.0.0"].into_iter().chain(has_status.then_some(STATUS_VERSION));
+    json!({
+        "cniVersion": "1.0.0",
+        "cniVersions": Vec::from_iter(versions),
+        "name": POD_NETWORK,
+        "plugins": [
+            { "type": "heddle", "driver": "overlay", "capabilities": { "bandwidth": true } },
+            { "type": "portmap", "capabilities": { "portMappings": true } },
+        ],
+    })
+}
+
+/// Whether `portmap` is installed, and each copy that a runtime may use supports a version of CNI.
+fn portmap_supports(version: &str) -> bool {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Versions {
+        supported_versions: Vec<String>,
+    }
+
+    let supports = |path: &&str| {
+        let output = Command::new(path).env(plugins::cni::COMMAND, "VERSION").output().ok();
+        let reply =
+            output.and_then(|output| serde_json::from_slice::<Versions>(&output.stdout).ok());
+        reply.is_some_and(|reply| reply.supported_versions.iter().any(|known| known == version))
+    };
+    let mut installed = PORTMAP_PATHS.iter().filter(|path| Path::new(path).exists()).peekable();
+    installed.peek().is_some() && installed.all(supports)
 }
 
 /// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to this binary if that is not installed.

@@ -115,6 +115,22 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
 }
 
 #[test]
+fn status_fails_while_the_network_has_no_free_address() {
+    let testbed = Testbed::start(overlay_hosts(&[1]));
+    let runtime = Runtime::create();
+    let mut plugin = heddle_plugin(&testbed);
+    plugin["subnets"] = json!(["10.66.0.0/29", "fd00:66::/64"]);
+    let mut cnitool = Cnitool::new(&runtime, conflist("1.1.0", &[plugin]));
+    let pods = ["a", "b", "c", "d", "e"].map(|name| testbed.add_namespace(name));
+    for pod in &pods {
+        cnitool.run_for_network("STATUS", None).unwrap();
+        cnitool.add(pod, json!({})).unwrap();
+    }
+    assert_error(cnitool.run_for_network("STATUS", None), 50, &["10.66.0.0/29"]);
+    assert!(cnitool.add(&testbed.add_namespace("f"), json!({})).is_err());
+}
+
+#[test]
 fn errors_have_the_codes_of_the_specification() {
     let (testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let container = testbed.add_namespace("one");

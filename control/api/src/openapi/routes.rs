@@ -179,7 +179,10 @@ fn process_routes() -> Vec<Operation> {
     let secrets_summary = "Get the keys of all security associations. Requires root.";
     let migrate_summary =
         "Move an upgraded host's networks from `heddle-out` to their own devices.";
+    let check_summary = "Check that a new endpoint would get its addresses in a network.";
     vec![
+        Operation::new("post", "/v1/networks/{name}/check-addresses", check_summary)
+            .errors(&[404, 409, 503]),
         Operation::new("post", "/v1/migrate-networks", migrate_summary)
             .returns(response::<Migrated>())
             .errors(&[500]),

@@ -45,6 +45,7 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get doctor",
     "post doctor",
     r#"post explain {"packet": {"flow": {"protocol": "tcp", "source": "e:67", "destination": "10.8.0.1:80"}}}"#,
+    "post networks/{n}/check-addresses",
     "delete services/{s}",
     "delete remotes/{r}",
     "delete peers/{p}",

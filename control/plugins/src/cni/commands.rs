@@ -94,7 +94,15 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
 
 /// STATUS: fails if ADD cannot currently succeed.
 pub(super) fn status(request: &Request) -> Result<()> {
-    Attachments::connect(&request.api).map_err(|error| error.with_code(Code::NotAvailable))?;
+    let check_daemon = || {
+        let client = Attachments::connect(&request.api)?;
+        let name = &request.config.name;
+        match request.ipam_plugin() {
+            Some(_) => client.call(async |api| api.network(name).await.map(drop)),
+            None => client.call(async |api| api.check_addresses(name).await),
+        }
+    };
+    check_daemon().map_err(|error| error.with_code(Code::NotAvailable))?;
     ipam::run_plugin(request, "STATUS").map(drop)
 }
 

@@ -7,12 +7,12 @@ use crate::tutorial::FAKE_SYSTEMD;
 const SETUP_COMMAND: &str = "heddle setup --pod-range 10.240.0.0/12";
 const CNI_CONFIG: &str = "/etc/cni/net.d/10-heddle.conflist";
 
-/// Attaches a new network namespace as a runtime would, and prints its address.
+/// Attaches a new network namespace, `$pod`, as a runtime would, and prints its address.
 const ADD_POD: &str = r#"
-    ip netns add pod
+    ip netns add ${pod:=pod}
     echo '{"cniVersion": "1.0.0", "name": "pods", "type": "heddle", "driver": "overlay"}' |
-        CNI_COMMAND=ADD CNI_CONTAINERID=pod CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 /opt/cni/bin/heddle > /dev/null &&
-        ip -netns pod -brief -4 address show eth0 | grep -o '10[0-9.]*'
+        CNI_COMMAND=ADD CNI_CONTAINERID=$pod CNI_NETNS=/run/netns/$pod CNI_IFNAME=eth0 /opt/cni/bin/heddle > /dev/null &&
+        ip -netns $pod -brief -4 address show eth0 | grep -o '10[0-9.]*'
 "#;
 
 #[test]
@@ -33,6 +33,13 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
     assert_not_ready(first, "in no cluster");
     first.run("heddle cluster init");
     first.retry(&format!("cmp /etc/heddle/heddle.conflist {CNI_CONFIG}"));
+    let has_status =
+        |path: &str| first.try_run(&format!("{path} | grep -F 1.1.0")).status.success();
+    assert_eq!(
+        has_status(&format!("cat {CNI_CONFIG}")),
+        has_status("CNI_COMMAND=VERSION /usr/lib/cni/portmap"),
+        "the runtime would pass that version to portmap"
+    );
 
     second.run(SETUP_COMMAND);
     second.run(&format!("heddle cluster join {} 192.0.2.11", first.run("heddle cluster token")));
@@ -50,6 +57,56 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
     second.retry(&format!("test ! -e {CNI_CONFIG}"));
     first.run("heddle stop --detach");
     first.retry(&format!("test ! -e {CNI_CONFIG}"));
+}
+
+/// Replaces Debian's `portmap` with one that has CNI 1.1, and configures containerd.
+const INSTALL_PORTMAP: &str = r#"
+    mount -t tmpfs tmpfs /opt && mount -t tmpfs tmpfs /usr/lib/cni && rm -rf /etc/cni
+    mkdir -p /opt/cni/bin /etc/cni/net.d
+    cat > /opt/cni/bin/portmap <<'END'
+#!/bin/sh
+[ $CNI_COMMAND != VERSION ] || echo '{"supportedVersions": ["1.0.0", "1.1.0"]}'
+END
+    chmod +x /opt/cni/bin/portmap
+    cat > /tmp/containerd.toml <<'END'
+version = 3
+plugins."io.containerd.cri.v1.images".snapshotter = "native"
+plugins."io.containerd.cri.v1.runtime".cni.bin_dirs = ["/opt/cni/bin"]
+END
+"#;
+
+/// Prints the runtime's conditions as a kubelet gets them, by an empty gRPC message.
+const RUNTIME_STATUS: &str = r#"printf '\0\0\0\0\0' |
+    curl --silent --http2-prior-knowledge --unix-socket /run/containerd/containerd.sock --data-binary @- \
+        -H 'Content-Type: application/grpc' http://localhost/runtime.v1.RuntimeService/Status | tr -cd '[:print:]'"#;
+
+#[test]
+fn the_runtime_reports_a_node_whose_heddle_is_down_or_out_of_addresses() {
+    let testbed = Testbed::<Lan<1>>::lan();
+    let [host] = &testbed.hosts;
+    let wait_for_network = |error: Option<&str>| {
+        within(&format!("the network's error is {error:?}"), CONVERGENCE_TIMEOUT, || {
+            let status = host.run(RUNTIME_STATUS);
+            let is_ready =
+                status.contains("NetworkReady") && !status.contains("NetworkPluginNotReady");
+            error.map_or(is_ready, |error| status.contains(error)).then_some(())
+        });
+    };
+    host.run(FAKE_SYSTEMD);
+    host.run(INSTALL_PORTMAP);
+    host.run("heddle setup --pod-range 10.244.0.0/29 && heddle cluster init");
+    host.spawn("containerd", "containerd --config /tmp/containerd.toml");
+    host.retry("ctr version");
+    wait_for_network(None);
+
+    host.run("heddle stop && while pgrep -x heddle; do sleep 0.1; done");
+    wait_for_network(Some("is it running?"));
+    host.start_heddle();
+    wait_for_network(None);
+
+    let add_pod = |number| host.try_run(&format!("pod=pod{number}\n{ADD_POD}"));
+    assert!((0..8).any(|number| !add_pod(number).status.success()), "the range is used up");
+    wait_for_network(Some("address"));
 }
 
 #[test]
