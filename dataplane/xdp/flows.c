@@ -9,12 +9,14 @@
  * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for
  * a peer carry their flow's slot number instead.
  *
+ * Flows outlive the daemon. Once its lease has expired they admit no SYN, and those of one connection end when they are idle.
+ *
  * With nginx behind a virtual IP, these programs take 6.7 % of the time. Rewriting by direct packet access instead of helpers makes that
  * 5.8 %, but needs a second version of `rewrite`, and unclones packets that are not rewritten. Omitting the look-up for any ports, or the
  * counters and the checksum's check, changes nothing measurable; all three together give 4.9 %. Exempting the tunnel from the host's conntrack
  * saves 2 % on an overlay, and would change what the host's firewall sees. */
 #include "checksum.h"
-#include "vxlan.h"
+#include "neighbors.h"
 #ifdef HAS_SERVICE_FLOWS
 #include "services.h"
 #endif
@@ -66,11 +68,27 @@ INLINE int record_syn_ack(struct table *table, const struct flow *reply)
     return !(old & FIN) && __sync_val_compare_and_swap(events, old, NEW_SYN_ACK) == old;
 }
 
+/* The default timeouts of conntrack: `IdleTimeout` in `pipelines/src/tables/conntrack/state.rs`. */
+#define TCP_IDLE_NS (7860 * SECOND)
+#define UDP_IDLE_NS (120 * SECOND)
+
+/* Records the use of a connection's flow after the lease has expired, unless it has been idle for too long. An ACL allows replies only
+ * while their connection lasts. */
+INLINE int is_still_in_use(const struct table *table, struct flow *flow, u64 now)
+{
+    u64 used = flow->used_ns, since = used > table->lease_ns ? used : table->lease_ns;
+    if (now > since + (flow->match.protocol == TCP ? TCP_IDLE_NS : UDP_IDLE_NS))
+        return 0;
+    if (now > used)
+        flow->used_ns = now;
+    return 1;
+}
+
 /* Whether the packet may use its matching flow. If so, updates the flow's events. */
-INLINE int admit(struct table *table, struct flow *flow, const struct backlog *backlog, const struct packet *packet)
+INLINE int admit(struct table *table, struct flow *flow, const struct backlog *backlog, const struct packet *packet, u64 now)
 {
     u32 flags = packet->tcp_flags;
-    if (!fits(flow, packet))
+    if (!fits(flow, packet) || (now > table->lease_ns && flow->match.ports && !is_still_in_use(table, flow, now)))
         return 0;
     if (flow->admission == WITH_SYN_ACK) {
         if ((flags & (SYN | ACK | RST | FIN)) != (SYN | ACK) || !record_syn_ack(table, flow))
@@ -80,7 +98,8 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
         return 0;
     }
     if (flow->admission != AT_ONCE) {
-        if (flow->admission == AFTER_BACKLOG && is_waiting(backlog))
+        /* Without a daemon, nothing would end the wait. */
+        if (flow->admission == AFTER_BACKLOG && is_waiting(backlog) && !is_daemon_down(table, now))
             return 0;
         flow->admission = AT_ONCE;
     }
@@ -98,7 +117,7 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
         __builtin_memcpy(packet.key.peer, tunnel->remote, 16);
         packet.key.vni = tunnel->vni | TUNNELLED;
     }
-    if (now > table->lease_ns || !parse(skb, &packet))
+    if (!parse(skb, &packet) || (now > table->lease_ns && (!table->lease_ns || packet.tcp_flags & SYN)))
         return MISS;
     int is_from_container = !tunnel && !(device & ON_HOST);
     if (is_from_container && !is_checksum_in_place(skb, &packet))
@@ -111,7 +130,7 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
         slot = find(table, &packet.key, exact);
     }
     if (slot != MISS)
-        slot = admit(table, flow_at(table, slot), own, &packet) ? slot : MISS;
+        slot = admit(table, flow_at(table, slot), own, &packet, now) ? slot : MISS;
     else if ((tunnel || is_from_container) && packet.key.protocol == TCP)
         slot = find_service_flow(table, &packet, has_worker ? of_exact : 0, unmarked, now);
     if (slot != MISS) {
@@ -138,6 +157,13 @@ INLINE int deliver(struct skb *skb, const struct table *table, u32 device)
         return to_container(skb, device);
     skb->mark = device;
     return redirect_peer(table->transit_inner, 0);
+}
+
+INLINE int to_parent(struct skb *skb, u32 index)
+{
+    /* Clear the receive queue's number, which would otherwise select the NIC's transmit queue. */
+    skb->queue_mapping = 0;
+    return redirect(index, 0);
 }
 
 /* The flag of an skb mark that holds a flow's slot number. It is unambiguous, since no device has PARENT without ON_HOST. */
@@ -174,7 +200,7 @@ INLINE int filter(struct skb *skb, u32 device)
     return slot == MISS ? -1 : 0;
 }
 
-/* Consumes the filter's verdict. While heddle is down there is no socket, and no verdict. */
+/* Consumes the filter's verdict. Without a socket, there is no verdict. */
 INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
 {
     struct verdict *verdict = single_entry(&verdicts);
@@ -208,9 +234,11 @@ SECTION("socket") int heddle_lan(struct skb *skb)
 SECTION("classifier") int heddle_veth(struct skb *skb)
 {
     struct table *flows = single_entry(&table);
-    u32 slot = flows ? take_verdict(skb, flows, skb->ifindex & ~(ON_HOST | PARENT)) : MISS;
-    if (slot == MISS)
+    if (!flows)
         return TC_NEXT;
+    u32 device = skb->ifindex & ~(ON_HOST | PARENT), slot = take_verdict(skb, flows, device);
+    if (slot == MISS)
+        return answer_on_device(skb, flows, device) ? redirect(device, 0) : TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
@@ -233,7 +261,7 @@ SECTION("classifier") int heddle_parent(struct skb *skb)
         *bypassed(flows, device) = 0;
     u32 slot = take_verdict(skb, flows, device);
     if (slot == MISS)
-        return TC_NEXT;
+        return answer_on_device(skb, flows, device) ? to_parent(skb, skb->ifindex) : TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
     if ((flow->match.tag && vlan_pop(skb)) || (flow->flags & REWRITES && rewrite(skb, flow)))
         return TC_DROP;
@@ -252,9 +280,14 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, coarse_nanoseconds(), 1);
-    if (slot == MISS)
+    u64 now = coarse_nanoseconds();
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, now, 1);
+    if (slot == MISS) {
+        int action = difference ? TC_NEXT : answer_peer(skb, flows, &key, now);
+        if (action != TC_NEXT)
+            return action;
         return restore_outer(skb, &flows->underlay, &key) ? TC_DROP : redirect(flows->underlay.tap, 0);
+    }
     const struct flow *flow = flow_at(flows, slot);
     return flow->flags & REWRITES && rewrite(skb, flow) ? TC_DROP : deliver(skb, flows, flow->result.device);
 }
@@ -263,9 +296,11 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
     struct table *flows = single_entry(&table);
-    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0, coarse_nanoseconds(), 1) : MISS;
-    if (slot == MISS)
+    if (!flows)
         return TC_NEXT;
+    u32 device = (skb->ifindex & ~PARENT) | ON_HOST, slot = classify(skb, flows, device, 0, coarse_nanoseconds(), 1);
+    if (slot == MISS)
+        return answer_on_device(skb, flows, device) ? redirect(skb->ifindex, REDIRECT_INGRESS) : TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
@@ -280,11 +315,7 @@ SECTION("classifier") int heddle_outer(struct skb *skb)
     if (!(device & ON_HOST))
         return device ? redirect_peer(skb->ifindex, 0) : TC_DROP;
     skb->mark = 0;
-    if (!(device & PARENT))
-        return redirect(device & ~ON_HOST, REDIRECT_INGRESS);
-    /* Clear the veth's queue number, which would otherwise select the NIC's transmit queue. */
-    skb->queue_mapping = 0;
-    return redirect(device & ~(ON_HOST | PARENT), 0);
+    return device & PARENT ? to_parent(skb, device & ~(ON_HOST | PARENT)) : redirect(device & ~ON_HOST, REDIRECT_INGRESS);
 }
 
 /* Ingress of the transit veth's end in heddle's namespace. Packets from the host's own stack have no mark, and are dropped. */

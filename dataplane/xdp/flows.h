@@ -48,7 +48,10 @@ struct flow {
     u64 packets, bytes, admission;
     /* For a connection's flow: the NEW_ bits, and FIN once a TCP FIN has passed. */
     u64 events;
-    u64 notes[3], user_flags;
+    u64 notes[2];
+    /* The time of its last packet, as the daemon has seen it. Once the lease has expired, the programs write it. */
+    u64 used_ns;
+    u64 user_flags;
     union {
         /* For WITH_SYN_ACK: the flow of the client's packets. */
         struct {
@@ -76,7 +79,9 @@ struct underlay {
 };
 
 struct table {
-    u64 lease_ns, seed, transit_inner, transit_outer;
+    /* The daemon renews the lease at least once a second. Zero ends all flows. */
+    u64 lease_ns;
+    u64 seed, transit_inner, transit_outer;
     struct underlay underlay;
     /* The parents whose tc program has not run after their socket filter. */
     u64 bypassed[PARENTS];
@@ -84,6 +89,17 @@ struct table {
     struct backlog backlogs[BACKLOG_ROWS * BACKLOG_COLUMNS];
     struct flow flows[SLOTS];
 };
+
+#define SECOND 1000000000ull
+/* `LEASE_NS` in `pipelines/src/offload/outage.rs`. */
+#define LEASE_NS (30 * SECOND)
+
+/* Whether the daemon has not renewed the lease for two seconds. */
+INLINE int is_daemon_down(const struct table *table, u64 now)
+{
+    u64 lease = table->lease_ns;
+    return lease && now + LEASE_NS - 2 * SECOND > lease;
+}
 
 INLINE void *single_entry(void *map)
 {

@@ -14,6 +14,7 @@
 mod client;
 mod cnitool;
 mod containerd;
+pub mod daemon_down;
 pub mod echo;
 mod engine;
 mod firewalld;

@@ -181,6 +181,29 @@ impl Fields {
         [u16::from_be_bytes(self.ports[0]), u16::from_be_bytes(self.ports[1])]
     }
 
+    /// The neighbour table's key for this flow's sender, on its device, and the address that it asks for.
+    pub(super) fn resolution_key(self, target: IpAddr) -> Self {
+        let mut key = self.link_key();
+        key.macs[0] = [0; 6];
+        key.is_v6 = target.is_ipv6().into();
+        match target {
+            IpAddr::V4(target) => key.addresses[1][..4].copy_from_slice(&target.octets()),
+            IpAddr::V6(target) => key.addresses[1] = target.octets(),
+        }
+        key
+    }
+
+    /// The neighbour table's key for this flow's two MAC addresses on its device.
+    pub(super) fn link_key(self) -> Self {
+        let Self { device, macs, peer, vni, tag, .. } = self;
+        Self { device, macs, peer, vni, tag, ..Self::new_zeroed() }
+    }
+
+    /// The neighbour table's key for this flow's peer.
+    pub(super) fn peer_key(self) -> Self {
+        Self { peer: self.peer, ..Self::new_zeroed() }
+    }
+
     pub(super) fn to_words(self) -> [u64; 10] {
         zerocopy::transmute!(self)
     }

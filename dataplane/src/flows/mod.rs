@@ -7,11 +7,13 @@
 mod btf;
 mod decision;
 mod mapping;
+mod neighbors;
 mod programs;
 mod services;
 mod table;
 
 pub use decision::{Decision, DeviceId, Fields, Segment};
+pub use neighbors::{Neighbor, NeighborTable};
 pub use programs::{Error, Hook, Programs};
 pub use services::{Backends, ServiceFlow, ServiceTable};
 pub use table::{Admission, Entry, Events, FlowHash, Notes, SLOTS, Table};

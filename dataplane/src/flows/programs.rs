@@ -22,9 +22,8 @@ use thiserror::Error;
 use super::btf::Btf;
 use super::services::ServiceTable;
 use super::table::Table;
-use crate::time::Nanos;
 
-/// The bpffs subdirectory of the pinned maps. Its version suffix must change with the maps' layout.
+/// The bpffs subdirectory of the pinned maps. Its version suffix must change with the layout of an existing map.
 const PIN_DIRECTORY: &str = "flows-1";
 const TABLE_MAP: &str = "table";
 const VETH_FILTER: &str = "heddle_filter";
@@ -101,9 +100,10 @@ impl Programs {
         // Removes an obsolete map that commit 713f164 pinned.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let object = Object::open(FLOWS_OBJECT, directory.as_deref()).map_err(io::Error::from)?;
+        let table = Table::mmap(map_of(&object, TABLE_MAP)?, map_of(&object, "neighbors")?, seed)?;
         let mut programs = Self {
             program_fds: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
-            table: Arc::new(Table::mmap(map_of(&object, TABLE_MAP)?, seed)?),
+            table: Arc::new(table),
             object,
             skb_layout: skb_layout(),
             _lock: lock,
@@ -137,7 +137,7 @@ impl Programs {
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
             let table_fd = bpf::open_pinned(&table_pin_path(pins)).map_err(io::Error::from)?;
-            Table::mmap(table_fd.as_fd(), 0)?.lease(Nanos(0));
+            Table::disable(table_fd.as_fd())?;
             fs::remove_dir_all(pins.join(PIN_DIRECTORY))?;
         }
         Ok(())

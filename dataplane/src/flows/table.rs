@@ -15,12 +15,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, fence};
 
 use super::decision::{DECISION_WORDS, Decision, Fields};
 use super::mapping::{Atomics, Mapping};
+use super::neighbors::NeighborTable;
 use super::services::{Backends, ServiceFlow, ServiceTable};
 use crate::time::Nanos;
 use crate::wire::ipv6::mapped;
@@ -53,6 +54,7 @@ const SERVICE_TRACKED: u64 = 10;
 #[derive(Debug)]
 pub struct Table {
     shared: Mapping<SharedLayout>,
+    neighbors: NeighborTable,
     /// The number of this process's workers that trace or capture packets.
     tracing_workers: AtomicUsize,
 }
@@ -101,7 +103,8 @@ pub struct Notes {
     pub packets: AtomicU64,
     /// The flow's bytes that the control thread has already added to the port counters.
     pub bytes: AtomicU64,
-    /// When the control thread last saw the flow's counters change, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// When the control thread last saw the flow's counters change, in nanoseconds of `CLOCK_MONOTONIC`. Once the lease has expired, the tc
+    /// programs write it.
     pub changed_ns: AtomicU64,
     /// Flags for the code that installs flows. The table does not interpret them.
     pub flags: AtomicU64,
@@ -157,19 +160,39 @@ impl Table {
     /// # Errors
     /// If there is no memory or descriptor.
     pub fn without_programs(seed: u64) -> io::Result<Self> {
-        let file = rustix::fs::memfd_create("heddle-flows", rustix::fs::MemfdFlags::CLOEXEC)?;
-        rustix::fs::ftruncate(&file, size_of::<SharedLayout>() as u64)?;
-        Self::mmap(std::os::fd::AsFd::as_fd(&file), seed)
+        let create_file = |bytes: usize| {
+            let file = rustix::fs::memfd_create("heddle-flows", rustix::fs::MemfdFlags::CLOEXEC)?;
+            rustix::fs::ftruncate(&file, bytes as u64).map(|()| file)
+        };
+        let flows = create_file(size_of::<SharedLayout>())?;
+        let neighbors = create_file(NeighborTable::BYTES)?;
+        Self::mmap(flows.as_fd(), neighbors.as_fd(), seed)
     }
 
-    /// Maps the BPF array that holds the table. A new table is initialised with the hash seed `seed`, which must be random.
-    pub(super) fn mmap(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
-        let table = Self { shared: Mapping::new(array)?, tracing_workers: AtomicUsize::new(0) };
-        let _ = table.shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
-        Ok(table)
+    /// Maps the BPF arrays of the flows and of their neighbours. A new table is initialised with the hash seed `seed`, which must be random.
+    pub(super) fn mmap(
+        flows: BorrowedFd<'_>,
+        neighbors: BorrowedFd<'_>,
+        seed: u64,
+    ) -> io::Result<Self> {
+        let shared: Mapping<SharedLayout> = Mapping::new(flows)?;
+        let _ = shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
+        let neighbors = NeighborTable::mmap(neighbors, shared.seed.load(Relaxed))?;
+        Ok(Self { shared, neighbors, tracing_workers: AtomicUsize::new(0) })
     }
 
-    /// Allows the tc programs to use the table until the `CLOCK_MONOTONIC` time `until`.
+    /// Ends all flows of the table in this BPF array.
+    pub(super) fn disable(flows: BorrowedFd<'_>) -> io::Result<()> {
+        Mapping::<SharedLayout>::new(flows).map(|shared| shared.lease_ns.store(0, Release))
+    }
+
+    /// The entries with which the tc programs answer the senders of these flows while the daemon is down.
+    pub const fn neighbors(&self) -> &NeighborTable {
+        &self.neighbors
+    }
+
+    /// Allows the tc programs to admit new TCP connections until the `CLOCK_MONOTONIC` time `until`. After that, they forward only those
+    /// that exist. Zero ends all flows.
     pub fn lease(&self, until: Nanos) {
         self.shared.lease_ns.store(until.0, Release);
     }
@@ -198,8 +221,7 @@ impl Table {
     /// Hashes the fields of a packet.
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared.seed.load(Relaxed);
-        let hash_of =
-            |fields: Fields| fields.any_ports().to_words().into_iter().fold(seed, mix_hash);
+        let hash_of = |fields: Fields| hash_words(seed, fields.any_ports());
         let (any_ports, unmarked) = (hash_of(*fields), fields.without_dscp());
         let hash_without_dscp = if unmarked == *fields { any_ports } else { hash_of(unmarked) };
         let backlog_row = fields.device.0 as usize % BACKLOG_ROWS;
@@ -494,6 +516,12 @@ impl<'t> Entry<'t> {
 fn bucket_slots(hash: u64) -> std::ops::Range<usize> {
     let first_slot = (hash >> 32) as usize & (SLOTS - BUCKET_SLOTS);
     first_slot..first_slot + BUCKET_SLOTS
+}
+
+/// `hash_pair` in `flows.h`.
+#[inline]
+pub(super) fn hash_words(seed: u64, key: Fields) -> u64 {
+    key.to_words().into_iter().fold(seed, mix_hash)
 }
 
 const fn mix_hash(hash: u64, word: u64) -> u64 {

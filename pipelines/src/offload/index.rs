@@ -3,15 +3,18 @@
 //! Only the sweeper frees slots, so a slot's metadata stays valid until the sweeper itself frees it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use dataplane::flows::{DeviceId, Entry, SLOTS};
+use dataplane::flows::{DeviceId, Entry, SLOTS, Table};
 
 use super::devices::Devices;
+use super::neighbors::{self, NeighborUsers};
 use super::scope::{Dependencies, KEY_HASHES, Scope, dependencies};
 use crate::tables::Tables;
 
 /// Per-slot metadata of offloaded flows. The vectors are lazily zeroed, so only the slots in use take memory.
 pub(super) struct Index {
+    table: Arc<Table>,
     is_recorded: Vec<bool>,
     dependencies: Vec<Dependencies>,
     /// For each hashed key, how often it is among the dependencies of the recorded flows.
@@ -20,17 +23,20 @@ pub(super) struct Index {
     /// When each flow expires unless it sees a packet, in nanoseconds of `CLOCK_MONOTONIC`.
     deadlines: Vec<u64>,
     slot_counts: BTreeMap<DeviceId, usize>,
+    neighbors: NeighborUsers,
 }
 
 impl Index {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(table: Arc<Table>) -> Self {
         Self {
+            table,
             is_recorded: vec![false; SLOTS],
             dependencies: vec![Dependencies::default(); SLOTS],
             key_counts: vec![0; KEY_HASHES],
             uses_learned_mac: vec![false; SLOTS],
             deadlines: vec![0; SLOTS],
             slot_counts: BTreeMap::new(),
+            neighbors: NeighborUsers::new(),
         }
     }
 
@@ -51,6 +57,8 @@ impl Index {
         self.uses_learned_mac[slot] = devices.learns_macs(tables, &decision.matched)
             || devices.learns_macs(tables, &decision.result);
         self.deadlines[slot] = 0;
+        let needed = neighbors::needed_by(tables, devices, &decision);
+        self.neighbors.record(self.table.neighbors(), slot, &needed);
     }
 
     pub(super) fn free_slot(&mut self, entry: Entry<'_>) {
@@ -61,7 +69,13 @@ impl Index {
         if std::mem::take(&mut self.is_recorded[entry.index()]) {
             self.count_keys(entry.index(), -1);
         }
+        self.neighbors.release(entry.index());
         entry.free();
+    }
+
+    /// Removes the neighbour entries that no flow needs. Call it when all flows are recorded.
+    pub(super) fn remove_unused_neighbors(&mut self) {
+        self.neighbors.remove_unused(self.table.neighbors());
     }
 
     fn count_keys(&mut self, slot: usize, change: i32) {

@@ -15,6 +15,7 @@ use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
 use super::flags::{STALE_EVENTS, TRACKED};
+use super::neighbors;
 use super::observed::is_selected;
 use super::probe::{Prober, classify_one};
 use crate::context::state::WorkerState;
@@ -321,6 +322,7 @@ impl Installer {
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
         self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
+        neighbors::insert(self.table.neighbors(), tables, devices, &decision);
         if is_handshake && tcp_flags & ACK == 0 {
             self.has_bypassed_reply |= self.install_reply(state, tables, &decision).is_some();
         }
@@ -345,7 +347,9 @@ impl Installer {
         let is_symmetric = decision.result.reversed() == request.matched.without_dscp();
         (is_symmetric && !is_observed(state, tables, devices, &decision)).then_some(())?;
         let request = self.table.get(&request.matched)?;
-        self.table.insert_reply(&decision, request, TRACKED).then(|| devices.take_slot(from))
+        self.table.insert_reply(&decision, request, TRACKED).then(|| devices.take_slot(from))?;
+        neighbors::insert(self.table.neighbors(), tables, devices, &decision);
+        Some(())
     }
 }
 

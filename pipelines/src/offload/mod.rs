@@ -13,6 +13,8 @@
 //!   SYN-ACK, which is replayed before the client's events.
 //! - The sweeper derives flows for all TCP connections of a client to a service from those of single connections (`services`). They need
 //!   no replay, since the programs update conntrack for them.
+//! - Flows go on while the daemon is down. The programs then answer their senders' ARP and neighbour discovery (`neighbors`), and their
+//!   conntrack entries are refreshed when it returns ([`Outage`]).
 //!
 //! [`Decision`]: dataplane::flows::Decision
 //! [`Events`]: dataplane::flows::Events
@@ -21,7 +23,9 @@ mod devices;
 mod index;
 mod install;
 mod migrate;
+mod neighbors;
 mod observed;
+mod outage;
 mod probe;
 mod scope;
 mod services;
@@ -29,6 +33,7 @@ mod sweep;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
+pub use outage::Outage;
 pub use probe::Prober;
 pub use scope::Scope;
 pub use sweep::Sweeper;

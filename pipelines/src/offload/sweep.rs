@@ -17,6 +17,7 @@ use super::devices::Devices;
 use super::flags::{STALE_EVENTS, SWEPT_AS_RETIRED};
 use super::index::Index;
 use super::migrate;
+use super::outage::{LEASE_NS, Outage};
 use super::probe::Prober;
 use super::scope::Scope;
 use super::services::{Context, ServiceFlows};
@@ -26,8 +27,6 @@ use crate::tables::fdb::Key;
 use crate::tables::{Tables, conntrack};
 
 const SECOND: u64 = Nanos::SECOND.0;
-/// How long the kernel keeps forwarding offloaded flows without a sweep.
-const LEASE_NS: u64 = 30 * SECOND;
 /// The initial idle timeout of a connection's flow. It is shorter than every conntrack timeout. It is extended only if the conntrack entry
 /// [will remain valid](Prober::stays_valid_for).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
@@ -63,8 +62,6 @@ struct SweepPass<'t> {
     tables: &'t Tables,
     /// The time of `CLOCK_MONOTONIC`.
     clock: Nanos,
-    /// The time of the last pass, by any process; zero if there was none.
-    last_pass_ns: u64,
     tables_changed: bool,
 }
 
@@ -73,7 +70,7 @@ impl Sweeper {
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
         let (devices, peers, services, backlogs, has_active_flows) = Default::default();
-        let (index, next_write_off) = (Index::new(), Nanos(0));
+        let (index, next_write_off) = (Index::new(Arc::clone(&table)), Nanos(0));
         Self {
             table,
             devices,
@@ -194,6 +191,15 @@ impl Sweeper {
         services.install(Context { table: &table, devices, tables, prober, state });
     }
 
+    /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the last sweep was too long ago. Every sweep
+    /// does that; call it before anything else that ends expired entries.
+    pub fn catch_up(&self, now: Nanos, clock: Nanos) {
+        if let Some(outage) = Outage::until(&self.table, now, clock) {
+            outage.refresh(&self.state.connections);
+            outage.refresh(&self.state.flows);
+        }
+    }
+
     /// Like [`Sweeper::sweep`], but also revokes every flow that `tables` forward differently. All workers must already use these tables.
     pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         self.revalidate_in(&Scope::ALL, tables, now, clock);
@@ -217,8 +223,8 @@ impl Sweeper {
 
     fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> SweepPass<'t> {
         self.set_time(now);
-        let last_pass_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
-        SweepPass { tables, clock, last_pass_ns, tables_changed: false }
+        self.catch_up(now, clock);
+        SweepPass { tables, clock, tables_changed: false }
     }
 
     /// Retires the flows that have been idle longest, until the table is below the threshold or none is idle.
@@ -239,6 +245,7 @@ impl Sweeper {
 
     fn finish_pass(&mut self, clock: Nanos) {
         self.devices.set_slot_counts(self.index.slot_counts());
+        self.index.remove_unused_neighbors();
         if clock >= self.next_write_off {
             self.table.write_off(&mut self.backlogs);
             self.next_write_off = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
@@ -289,7 +296,9 @@ impl Sweeper {
             return !(pass.tables_changed || refreshes_mac)
                 || self.probe_is_unchanged(pass, decision);
         }
-        match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
+        let Self { prober, state, devices, .. } = self;
+        let replay = |events| prober.replay(state, pass.tables, devices, decision, events);
+        match take_events(entry, replay) {
             Some(is_current) => is_current,
             // Idle flows are revoked instead of revalidated, which keeps a large table change quick.
             None if pass.tables_changed => {
@@ -346,27 +355,6 @@ impl Sweeper {
         sides.into_iter().all(|(end, mac)| {
             !self.devices.learns_macs(tables, end) || is_on_same_port(end, mac) == Some(true)
         })
-    }
-
-    /// Applies a flow's recorded TCP events to conntrack. After missed sweeps, as while the daemon was down, the packets' times are
-    /// unknown. The events are then applied at intervals across the gap, so that no short conntrack timeout expires.
-    fn replay_since_last_pass(
-        &mut self,
-        pass: SweepPass<'_>,
-        decision: &Decision,
-        events: Events,
-    ) -> bool {
-        let (now, previous_ns) = (self.state.now, pass.last_pass_ns);
-        let gap_ns = if previous_ns == 0 { 0 } else { pass.clock.0.saturating_sub(previous_ns) };
-        let steps =
-            (1..=gap_ns.min(LEASE_NS) / CONNECTION_IDLE_NS).map(|step| step * CONNECTION_IDLE_NS);
-        let mut is_current = true;
-        for time in steps.map(|offset| Nanos(now.0.saturating_sub(gap_ns - offset))).chain([now]) {
-            self.set_time(time);
-            is_current =
-                self.prober.replay(&mut self.state, pass.tables, &self.devices, decision, events);
-        }
-        is_current
     }
 
     fn set_time(&mut self, now: Nanos) {

@@ -1,6 +1,7 @@
 //! Flow offload between hosts: through a kernel VXLAN device, and never for an encrypted network.
 
 use perf::lab::overlay::{Kind, Plan};
+use tests::daemon_down::{expire_lease, flush_neighbors};
 use tests::prelude::*;
 
 const EXCHANGES: u64 = 200;
@@ -214,6 +215,18 @@ fn an_offloaded_flow_between_hosts_loses_no_packet_during_restarts() {
     assert_eq!(testbed.upgrade(0)["anew"], json!([]));
     flows.into_iter().for_each(|flow| assert_eq!(flow.stop().lost(), [0; 0]));
     open_offloaded(&testbed, V6);
+}
+
+#[test]
+fn a_kernel_peer_resolves_its_neighbors_while_heddle_is_down() {
+    for outer in Family::BOTH {
+        let mut testbed = start(plan(outer, HostKind::Kernel));
+        let mut streams = Family::BOTH.map(|family| open_offloaded(&testbed, family));
+        testbed.stop(0, Exit::Killed);
+        expire_lease(testbed.host(0));
+        (0..2).for_each(|container| flush_neighbors(testbed.container(container)));
+        streams.iter_mut().for_each(echo::round_trip);
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Flow offload between containers and the LAN behind a parent.
 
+use tests::daemon_down::{expire_lease, flush_neighbors};
 use tests::prelude::*;
 use tests::raw::{C_TAG, S_TAG, Tag, tagged};
 
@@ -70,6 +71,17 @@ fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
     testbed.upgrade(&[]).unwrap();
     flow.stop().assert_no_loss();
     open_offloaded(&testbed, V6);
+}
+
+#[test]
+fn both_ends_of_a_lan_flow_resolve_their_neighbors_while_heddle_is_down() {
+    let (mut testbed, outside) = start();
+    let mut streams = Family::BOTH.map(|family| open_offloaded(&testbed, family));
+    testbed.stop(Exit::Killed);
+    expire_lease(testbed.host());
+    flush_neighbors(testbed.netns("a"));
+    flush_neighbors(&outside);
+    streams.iter_mut().for_each(echo::round_trip);
 }
 
 #[test]

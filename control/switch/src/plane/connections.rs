@@ -10,7 +10,7 @@ use dataplane::flows::Programs;
 use dataplane::time::Tick;
 use model::Change;
 use pipelines::nat::abort::{self, Probe};
-use pipelines::offload::Scope;
+use pipelines::offload::{Outage, Scope};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{self, Connection, Phase};
 use protocols::host_stack::Host;
@@ -19,7 +19,7 @@ use protocols::snooping::Outgoing;
 use super::conntrack_tables::ConntrackTables;
 use super::offload::FlowOffload;
 use super::workers::Workers;
-use super::{Plane, PlaneError, direct_egress};
+use super::{Plane, PlaneError, direct_egress, monotonic};
 
 /// The maximum number of TCP probes sent at once to reset aborted connections. Any further
 /// connections are reset when they next send a segment.
@@ -207,6 +207,9 @@ impl Connections {
         if is_pinned {
             // Retire the previous process's service flows first, or its tc programs would keep writing to the table while it is copied.
             datapath.programs.inspect(|programs| programs.table().retire_service_flows());
+            if let Some(outage) = datapath.outage() {
+                self.tables.pinned_sources().for_each(|table| outage.refresh(table));
+            }
             self.adoption_deadline =
                 Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
         }
@@ -329,6 +332,10 @@ impl Plane {
 impl Datapath<'_> {
     fn now(&self) -> Tick {
         self.workers.now().tick()
+    }
+
+    fn outage(&self) -> Option<Outage> {
+        Outage::until(self.programs?.table(), self.workers.now(), monotonic().into())
     }
 
     fn replay_flows(&self, scope: &Scope) {

@@ -184,7 +184,15 @@ impl ConntrackTables {
 
     /// Whether entries of a process that has ended are still to be copied.
     pub(super) fn has_pinned_source(&self) -> bool {
-        self.tables.iter().any(|table| matches!(table.old_table, Some(Source::Pinned(_))))
+        self.pinned_sources().next().is_some()
+    }
+
+    /// The tables of a process that has ended, whose entries are still to be copied.
+    pub(super) fn pinned_sources(&self) -> impl Iterator<Item = &conntrack::Table> {
+        self.tables.iter().filter_map(|table| match &table.old_table {
+            Some(Source::Pinned(source)) => Some(source),
+            _ => None,
+        })
     }
 
     /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.

@@ -114,6 +114,16 @@ impl Table {
         aborted_connections
     }
 
+    /// Restarts, at `now`, the timeouts of the entries that were alive at `since` and that `is_used` accepts, also if they have expired.
+    pub(crate) fn refresh(&self, since: Tick, now: Tick, is_used: impl Fn(&Connection) -> bool) {
+        for (slot, state) in self.slots().filter(|(_, state)| !state.phase().is_over()) {
+            if let Some(entry) = self.live_entry(slot, state, since, &is_used) {
+                // If a packet has changed the state meanwhile, it has refreshed the entry too.
+                self.compare_swap(slot, entry.state, entry.state.refreshed(&entry.connection, now));
+            }
+        }
+    }
+
     /// Marks the established entries that have expired as aborted.
     pub fn take_expired(&self, now: Tick) -> Expired {
         let mut expired = Expired { connections: Vec::new(), next_in: u32::MAX };

@@ -244,6 +244,11 @@ impl State {
         self.with_phase(phase, connection, now)
     }
 
+    /// The state with the same phase, whose timeout has started again at `now`.
+    pub(super) fn refreshed(self, connection: &Connection, now: Tick) -> Self {
+        self.with_timeout(self.0 >> 32 & 0xff, timeout_seconds(self.phase(), connection), now)
+    }
+
     fn with_phase(self, phase: Phase, connection: &Connection, now: Tick) -> Self {
         self.with_timeout(phase as u64, timeout_seconds(phase, connection), now)
     }

@@ -3,6 +3,7 @@
 pub(crate) mod differential;
 mod harness;
 mod idle;
+mod outage;
 mod parents;
 mod scope;
 mod sequences;
@@ -191,10 +192,10 @@ fn port_scan_evicts_no_offloaded_flow_and_does_not_starve_other_ports() {
 }
 
 #[test]
-fn offload_stops_during_a_trace_and_when_its_lease_expires() {
+fn offload_stops_during_a_trace_and_when_its_lease_is_withdrawn() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
-    offloaded.programs.table().lease(Nanos(1));
+    offloaded.programs.table().lease(Nanos(0));
     assert_eq!(offloaded.run_tc(0, &frame), None);
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &frame));

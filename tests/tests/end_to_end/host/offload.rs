@@ -1,5 +1,8 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
+
+use tests::daemon_down::{expire_lease, flush_neighbors};
 use tests::raw::{ip_builder, partial_offload};
 
 use super::*;
@@ -100,11 +103,74 @@ fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
     let mut streams = offloaded_streams(&setup);
     setup.testbed.stop(Exit::Killed);
     streams.iter_mut().for_each(echo::round_trip);
+    expire_lease(setup.testbed.host());
+    ["a", "b", "host"].into_iter().for_each(|name| flush_neighbors(setup.netns(name)));
+    streams.iter_mut().for_each(echo::round_trip);
     setup.testbed.launch();
     streams.iter_mut().for_each(echo::round_trip);
     assert_eq!(setup.testbed.upgrade(&[]).unwrap()["anew"], json!([]));
     streams.iter_mut().for_each(echo::round_trip);
     offloaded_streams(&setup);
+}
+
+#[test]
+fn a_long_stop_admits_no_new_connection_and_the_next_start_applies_new_rules() {
+    let pair = |settings| {
+        let plan = Plan::new().network("web", "").port("a", "").port("b", settings);
+        plan.with_all_ports_as(Kind::VethPacket)
+    };
+    let mut testbed = Testbed::start(pair(""));
+    echo::serve(testbed.netns("b"), ECHO_PORT, 0);
+    let server = (testbed.address("b", V4), ECHO_PORT);
+    let mut stream = testbed.wait_until_offloaded(echo::open(testbed.netns("a"), server));
+    testbed.stop(Exit::Stopped);
+    expire_lease(testbed.host());
+    assert!(!testbed.netns("a").can_connect(server, Duration::from_millis(300)));
+    echo::round_trip(&mut stream);
+    testbed.launch_with(pair("acl = [\"deny any\"]"));
+    stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+    stream.write_all(b"still there?").unwrap();
+    assert!(stream.read(&mut [0]).is_err());
+}
+
+test_cases! {
+    a_connection_outlasts_its_conntrack_timeout_after_a_crash: outlast_timeout(
+        |testbed| testbed.stop(Exit::Killed),
+        <Testbed>::launch,
+    ),
+    a_connection_outlasts_its_conntrack_timeout_while_heddle_is_frozen: outlast_timeout(
+        |testbed| send_signal(testbed, "STOP"),
+        |testbed| send_signal(testbed, "CONT"),
+    ),
+}
+
+fn send_signal(testbed: &mut Testbed, name: &str) {
+    let pid = testbed.switch().pid();
+    testbed.host().sh(&format!("kill -{name} {pid}"));
+}
+
+/// Uses connections to a service throughout an outage that is longer than the service's idle timeout.
+fn outlast_timeout(begin: fn(&mut Testbed), end: fn(&mut Testbed)) {
+    let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
+    let backends = [json!({ "endpoint": "b" })];
+    let spec =
+        json!({ "vip": VIPS, "ports": ports, "backends": backends, "idle": { "tcp": "4s" } });
+    let plan = Plan::pair("").extra_toml(&service_toml("echo", spec));
+    let mut setup = start(plan.with_all_ports_as(Kind::VethPacket));
+    let mut streams = offloaded_streams(&setup);
+    let (running, stopped) = mpsc::channel::<()>();
+    let client = thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
+            streams.iter_mut().for_each(echo::round_trip);
+        }
+    });
+    begin(&mut setup.testbed);
+    thread::sleep(Duration::from_secs(7));
+    end(&mut setup.testbed);
+    // The daemon resets expired connections once a second.
+    thread::sleep(Duration::from_secs(2));
+    drop(running);
+    client.join().unwrap();
 }
 
 #[test]
