@@ -73,6 +73,7 @@ impl Daemon {
         self.cluster.join_network(&mut self.local, &body)?;
         if kind == Kind::Endpoint {
             self.cluster.state.claim_ipv6(&mut self.local, &body)?;
+            self.cluster.claim_addresses(&mut self.local, &body);
         }
         let shared = self.cluster.shared();
         if kind == Kind::Service {

@@ -13,6 +13,7 @@
 pub(crate) mod allocations;
 pub(crate) mod catalog;
 mod convergence;
+mod data_paths;
 mod defined_services;
 mod endpoints;
 mod handoff;
@@ -26,6 +27,7 @@ mod networks;
 mod permissions;
 pub(crate) mod readiness;
 mod record_cache;
+mod replaced;
 mod services;
 pub(crate) mod state;
 pub(crate) mod swarm;
@@ -171,6 +173,7 @@ impl ClusterSync {
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
         let (now, state) = (Instant::now(), &mut self.state);
         state.tunnels.tick(&local.switch, &state.shared.view, &state.hosts, now);
+        self.probe_data_paths(local);
         self.expire_grace(local, now);
         self.reconcile_allocations(local);
         self.apply_records(local);
@@ -221,6 +224,8 @@ impl ClusterSync {
                 tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
                 if !was_dead {
                     self.state.hosts.begin_grace(host, GraceReason::Dead);
+                    self.state.hosts.data_paths.watch(&self.state.shared.view, host);
+                    self.state.should_retry_rejected = true;
                 }
             }
             _ if was_dead => {
@@ -233,6 +238,17 @@ impl ClusterSync {
         self.state.tunnels.invalidate();
         // A host's swarm tasks and health check results apply only while it is alive, so recompute all remote services.
         self.services.force_resolve();
+    }
+
+    /// Probes the data paths of unreachable hosts, and removes the endpoints of those that do not answer.
+    fn probe_data_paths(&mut self, local: &LocalState) {
+        let ClusterState { hosts, shared, tunnels, .. } = &mut self.state;
+        let given_up = hosts.data_paths.end_round(&local.switch, &shared.view);
+        tunnels.send(&local.switch, hosts.data_paths.probes(&local.switch, &shared.view));
+        if !given_up.is_empty() {
+            self.topology.requeue_endpoints(local, &self.state, given_up);
+            self.services.force_resolve();
+        }
     }
 
     /// Ends the grace period in which an unreachable host's backends are kept, if the period began for `reason`.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use config::service::{Backend, BackendTarget};
 
-use crate::{BackendEligibility, Change, Inventory, Model, Plan, Service};
+use crate::{BackendEligibility, Change, Inventory, Model, Peer, Plan, Service};
 
 /// The condition under which a peer's backends get no new connections from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +54,12 @@ impl Model {
     /// The condition under which a peer's backends get no new connections; `None` if they are used normally.
     pub fn peer_avoidance(&self, peer: &str) -> Option<Avoidance> {
         self.avoided_peers.get(peer).copied()
+    }
+
+    /// The peers whose backends get no new connections, each with its condition.
+    pub fn avoided_peers(&self) -> impl Iterator<Item = (&Peer, Avoidance)> {
+        let avoided = self.avoided_peers.iter();
+        avoided.filter_map(|(name, avoidance)| Some((&**self.peers.get(name)?, *avoidance)))
     }
 
     fn backend_avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {

@@ -1,6 +1,7 @@
 //! Applies a plan to devices and forwarding tables. A removal updates the tables before the devices; an addition does the reverse.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
@@ -21,6 +22,10 @@ impl Switch {
         let mut services = backends::affected_services(&changes, next.model());
         if changes.iter().any(Change::is_of_remote) {
             services.extend(self.health.services_with_remote_failures());
+        }
+        let has_new_fences = self.plane.fences.follow(&changes, next.model(), Instant::now());
+        if has_new_fences && changes.is_empty() {
+            self.plane.publish((*self.plane.tables()).clone())?;
         }
         let all_changes = changes.clone();
         let affects_ports = affects_ports(&changes);

@@ -45,7 +45,7 @@ pub fn remedy(reason: Reason) -> &'static str {
         NO_ROUTE => {
             "Use a destination in a subnet of the network, or enable egress NAT: the network must not be `internal`, and [outside] needs `masquerade`."
         }
-        STALE_EGRESS => "None: the next packet uses the updated tables.",
+        STALE_EGRESS => "None, unless a peer is dead: then start heddle on that host.",
         TOO_BIG => {
             "Send smaller packets, or raise the `mtu` of the network and of every link on the path."
         }

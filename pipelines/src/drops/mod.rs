@@ -24,7 +24,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     ISOLATED = "isolated", "Endpoints of an isolated network reach the gateway, not each other.";
     RESERVED_GROUP = "reserved_group", "A link-local control frame (IEEE 802.1D, 01:80:c2:00:00:0x) is not forwarded by bridges.";
     NO_ROUTE = "no_route", "The gateway has no route to the destination.";
-    STALE_EGRESS = "stale_egress", "The egress port has moved to another network.";
+    STALE_EGRESS = "stale_egress", "The egress port has moved to another network, or a silent peer knows only an earlier owner of the address.";
     TOO_BIG = "too_big", "The packet exceeds the egress port's MTU, and no ICMP error could be sent.";
     PUNT_LIMIT = "punt_limit", "The network exceeded its rate limit for traffic to heddle's host stack.";
     UNKNOWN_VLAN = "unknown_vlan", "The frame was tagged with a VLAN that the trunk or uplink does not carry.";

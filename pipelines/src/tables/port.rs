@@ -130,6 +130,22 @@ impl Bars {
     /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other ports.
     pub const HOST_PORT: Self = Self(4);
 
+    /// The groups that separate a silent peer from the endpoints that have reused an address since it fell silent. Endpoints in such a group
+    /// still reach each other.
+    const FENCES: u8 = 0xf8;
+
+    /// These groups, and the one for the silent peer with this number. Peers from the fifth on share one.
+    #[must_use]
+    pub fn with_fence(self, number: usize) -> Self {
+        Self(self.0 | 8 << number.min(4))
+    }
+
+    /// These groups, without those of [`Bars::with_fence`].
+    #[must_use]
+    pub const fn without_fences(self) -> Self {
+        Self(self.0 & !Self::FENCES)
+    }
+
     /// Whether the port is the TAP that attaches the host's kernel to a network.
     #[inline(always)]
     pub const fn is_host_port(self) -> bool {
@@ -145,7 +161,14 @@ impl Bars {
     /// The drop reason for frames between two ports; `None` if they may pass.
     #[inline(always)]
     pub const fn between(self, other: Self) -> Option<Reason> {
+        if self.0 & other.0 & !Self::HOST_PORT.0 == 0 { None } else { self.drop_reason(other) }
+    }
+
+    #[cold]
+    const fn drop_reason(self, other: Self) -> Option<Reason> {
+        let has_peer = (self.0 | other.0) & Self::PEER.0 == Self::PEER.0;
         match self.0 & other.0 & Self::PEER.0 {
+            0 if has_peer => Some(drops::STALE_EGRESS),
             0 => None,
             1 => Some(drops::ISOLATED),
             _ => Some(drops::SPLIT_HORIZON),

@@ -45,8 +45,10 @@ impl Topology {
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
-        keys: BTreeSet<EndpointKey>,
+        mut keys: BTreeSet<EndpointKey>,
     ) {
+        let replaced = state.replace_silent_endpoints(local, &keys);
+        keys.extend(replaced);
         let update_and_key = |key| (self.remote_update(local.model(), state, &key), key);
         let mut updates: Vec<_> = keys.into_iter().map(update_and_key).collect();
         // Apply removals first, so that an endpoint that has moved does not conflict with its entry for the old host.
@@ -166,6 +168,11 @@ pub(super) fn endpoint_keys(
         keys.extend(remotes_of(local, host).keys().map(|key| (host, key[prefix_len..].to_owned())));
     }
     keys
+}
+
+/// Whether another host's endpoint is in the local model.
+pub(super) fn is_imported(local: &LocalState, (host, name): &EndpointKey) -> bool {
+    local.object(Kind::Remote, &(key_prefix(*host) + name)).is_some()
 }
 
 fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {

@@ -2,7 +2,8 @@
 //! keep them, so established connections survive a short fault.
 //!
 //! A host that has just been declared dead, or that has sent no records since this host started from
-//! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts.
+//! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts,
+//! and so is one whose [data path](super::data_paths) answers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use cluster::{HostId, Liveness};
 use config::service::BackendTarget;
 use model::{Avoidance, Model};
 
+use super::data_paths::DataPaths;
 use crate::kind::network_with_vni;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
@@ -30,6 +32,7 @@ pub(super) enum GraceReason {
 #[derive(Debug, Default)]
 pub(crate) struct RemoteHosts {
     pub(super) records: BTreeMap<HostId, Records>,
+    pub(super) data_paths: DataPaths,
     liveness: BTreeMap<HostId, (Liveness, Instant)>,
     grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
     /// When each host changed from alive to suspect. A host never seen alive is omitted, because a firewall may block just its gossip.
@@ -45,6 +48,11 @@ impl RemoteHosts {
         matches!(self.liveness(host), Some((Liveness::Dead, _)))
     }
 
+    /// Whether a host is dead, but its kernel may still forward offloaded flows.
+    pub(super) fn is_silent(&self, host: HostId) -> bool {
+        self.is_dead(host) && self.data_paths.contains(host)
+    }
+
     pub(super) fn is_in_grace(&self, host: HostId) -> bool {
         self.grace_periods.contains_key(&host)
     }
@@ -57,6 +65,9 @@ impl RemoteHosts {
             }
             (_, Liveness::Suspect) => {}
             _ => _ = self.suspect_since.remove(&host),
+        }
+        if liveness == Liveness::Alive {
+            self.data_paths.forget(host);
         }
     }
 
@@ -73,6 +84,9 @@ impl RemoteHosts {
     /// Ends a host's grace period if it began for `reason`. Returns whether it did.
     pub(super) fn end_grace(&mut self, host: HostId, reason: GraceReason) -> bool {
         let has_reason = self.grace_periods.get(&host).is_some_and(|(cause, _)| *cause == reason);
+        if has_reason && !self.is_dead(host) {
+            self.data_paths.forget(host);
+        }
         has_reason && self.grace_periods.remove(&host).is_some()
     }
 
@@ -80,17 +94,29 @@ impl RemoteHosts {
         let periods = self.grace_periods.iter();
         let expired =
             periods.filter(|(_, (_, since))| now.saturating_duration_since(*since) >= GRACE_PERIOD);
-        expired.map(|(host, (reason, _))| (*host, *reason)).collect()
+        // A silent host cannot confirm its records.
+        let is_needed = |(host, reason): &(HostId, GraceReason)| {
+            *reason == GraceReason::Unconfirmed && self.data_paths.contains(*host)
+        };
+        let expired = expired.map(|(host, (reason, _))| (*host, *reason));
+        expired.filter(|period| !is_needed(period)).collect()
     }
 
-    /// Whether another host's endpoint is added to the local model. The endpoints of a dead host
-    /// are kept only if they are service backends, and only during the host's grace period.
+    /// Whether another host's endpoint is added to the local model. A silent host keeps those in cleartext networks, where flows are
+    /// offloaded. Other endpoints of a dead host are kept only if they are service backends, and only during the host's grace period.
     pub(super) fn should_import(
         &self,
         model: &Model,
         host: HostId,
         endpoint: &EndpointRecord,
     ) -> bool {
+        let network = || network_with_vni(model, endpoint.vni);
+        if self.data_paths.is_replaced(host, &endpoint.name) {
+            return false;
+        }
+        if self.is_silent(host) && network().is_some_and(|network| !network.spec.is_encrypted()) {
+            return true;
+        }
         if !self.is_in_grace(host) {
             return !self.is_dead(host);
         }
@@ -98,8 +124,7 @@ impl RemoteHosts {
             BackendTarget::Endpoint(name) => *name == endpoint.name,
             BackendTarget::Address(ip, _) => endpoint.addresses.iter().any(|net| net.addr() == *ip),
         };
-        let network = network_with_vni(model, endpoint.vni);
-        let services = network.into_iter().flat_map(|network| model.services_of(network.id));
+        let services = network().into_iter().flat_map(|network| model.services_of(network.id));
         !self.is_dead(host) || services.flat_map(|service| service.targets()).any(targets_endpoint)
     }
 

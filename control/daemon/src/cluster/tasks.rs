@@ -102,10 +102,11 @@ impl ClusterSync {
 impl RemoteHosts {
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut tasks = AnnouncedTasks::default();
-        // If a task's address was reused, the last announcement read wins, so the hosts in their grace period come first.
+        // If a task's address was reused, the last announcement read wins, so the unreachable hosts come first.
         let mut hosts: Vec<_> = self.records.iter().collect();
-        hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_in_grace(**host));
-        hosts.sort_by_key(|(host, _)| !self.is_in_grace(**host));
+        let is_kept = |host| self.is_in_grace(host) || self.is_silent(host);
+        hosts.retain(|(host, _)| !self.is_dead(**host) || is_kept(**host));
+        hosts.sort_by_key(|(host, _)| !is_kept(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
                 let value = BASE64_STANDARD.decode(&record.value).unwrap_or_default();

@@ -222,6 +222,53 @@ fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
     assert_eq!(remote_rows(&node), all_remotes);
 }
 
+/// Hosts 2 and 3 of a version whose kernel forwards without a daemon. Host 2 has `web` and `db`, and was just declared dead.
+fn with_silent_host() -> TestDaemon {
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
+    node.edit_view(|view| view.members.values_mut().for_each(|member| member.version = 3));
+    node.set_records(2, records(5000, &[("db", 21), ("web", 20)]));
+    node.set_liveness(2, Liveness::Dead);
+    assert_eq!(remote_rows(&node).len(), 2);
+    node
+}
+
+#[test]
+fn a_dead_host_loses_its_names_at_once_and_its_endpoints_if_its_data_path_does_not_answer() {
+    let mut node = with_silent_host();
+    let names = Vec::from_iter(protocols::dns::list(node.model()).map(|(_, name, _)| name));
+    assert_eq!(names, ["own"]);
+    let remote_counts = [(); 4].map(|()| {
+        node.daemon.fit_in();
+        remote_rows(&node).len()
+    });
+    assert_eq!(remote_counts, [2, 2, 2, 0]);
+}
+
+#[test]
+fn a_live_host_takes_over_an_address_or_a_name_of_a_silent_host_at_once() {
+    for (moved, row) in [
+        (("other", 20), "`other` on `host-3` 10.9.0.20/24"),
+        (("web", 30), "`web` on `host-3` 10.9.0.30/24"),
+    ] {
+        let mut node = with_silent_host();
+        node.set_records(3, records(5000, &[moved]));
+        assert_eq!(remote_rows(&node), ["`db` on `host-2` 10.9.0.21/24", row]);
+        node.set_records(3, []);
+        node.daemon.reload().unwrap();
+        assert_eq!(remote_rows(&node).len(), 1, "a replaced endpoint returns only with its host");
+        node.set_liveness(2, Liveness::Alive);
+        assert_eq!(remote_rows(&node).len(), 2);
+    }
+}
+
+#[test]
+fn a_local_endpoint_takes_over_an_address_of_a_silent_host() {
+    let mut node = with_silent_host();
+    let body = json!({ "name": "new", "network": "far", "kind": "memory", "address": "10.9.0.20" });
+    node.daemon.create(Kind::Endpoint, body).unwrap();
+    assert_eq!(remote_rows(&node), ["`db` on `host-2` 10.9.0.21/24"]);
+}
+
 #[test]
 fn probe_timeout_is_not_counted_for_a_removed_endpoint_or_dead_host() {
     let mut node = TestDaemon::member_of(&[1, 2, 3, 4], OVERLAY_TOML);

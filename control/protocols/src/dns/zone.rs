@@ -8,7 +8,7 @@ use std::sync::Arc;
 use config::service::{BackendTarget, Mode};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
-use model::{BackendEligibility, Change, Endpoint, Model, Network, Remote, Service};
+use model::{Avoidance, BackendEligibility, Change, Endpoint, Model, Network, Remote, Service};
 
 /// The prefix of the name that resolves to all backends of a service, whatever its mode.
 const TASKS_PREFIX: &str = "tasks.";
@@ -94,14 +94,14 @@ impl Zones {
     /// Looks up a lower-case name in the networks of `scope`, in order. A name of the form `NAME.NETWORK` selects one of them.
     pub fn find(&self, scope: &[SegmentId], name: &str) -> Option<NameMatch<'_>> {
         let zones = || scope.iter().filter_map(|segment| self.zones.get(segment));
-        let entry = zones().find_map(|zone| zone.find(name)).or_else(|| {
+        let entry = zones().find_map(|zone| zone.find(&self.model, name)).or_else(|| {
             zones().find_map(|zone| {
                 let network = &zone.network.as_ref()?.spec.name;
                 let (prefix, suffix) =
                     name.split_at_checked(name.len().checked_sub(network.len())?)?;
                 let prefix =
                     prefix.strip_suffix('.').filter(|_| suffix.eq_ignore_ascii_case(network))?;
-                zone.find(prefix)
+                zone.find(&self.model, prefix)
             })
         });
         entry.map(|(owners, is_tasks_name)| NameMatch { model: &self.model, owners, is_tasks_name })
@@ -230,8 +230,9 @@ impl Zones {
 
 impl Zone {
     /// Looks up the endpoints and services with this name. Also returns whether the name has the `tasks.` prefix.
-    fn find(&self, name: &str) -> Option<(&[NameOwner], bool)> {
-        if let Some(owners) = self.names.get(name) {
+    fn find(&self, model: &Model, name: &str) -> Option<(&[NameOwner], bool)> {
+        let owners = self.names.get(name);
+        if let Some(owners) = owners.filter(|all| all.iter().any(|one| one.is_available(model))) {
             return Some((owners, false));
         }
         let owners = self.names.get(name.strip_prefix(TASKS_PREFIX)?)?;
@@ -248,7 +249,10 @@ impl NameMatch<'_> {
             Some(service) => active_backends(self.model, service, 0)
                 .flat_map(|server| server.addresses)
                 .collect(),
-            None => self.owners.iter().flat_map(NameOwner::addresses).map(IpNet::addr).collect(),
+            None => {
+                let owners = self.owners.iter().filter(|owner| owner.is_available(self.model));
+                owners.flat_map(NameOwner::addresses).map(IpNet::addr).collect()
+            }
         };
         addresses.sort();
         addresses.dedup();
@@ -291,6 +295,7 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
     let services = model.services.values().cloned().map(NameOwner::Service);
     let endpoints = model.members().cloned().map(NameOwner::Endpoint);
     let remotes = model.remotes.values().cloned().map(NameOwner::Remote);
+    let remotes = remotes.filter(|remote| remote.is_available(model));
     let all_owners = services.chain(endpoints).chain(remotes);
     all_owners.filter(|owner| owner.segment() != SegmentId::NONE).flat_map(move |owner| {
         let owners = std::slice::from_ref(&owner);
@@ -347,6 +352,12 @@ impl NameOwner {
 
     fn service(&self) -> Option<&Service> {
         if let Self::Service(service) = self { Some(service) } else { None }
+    }
+
+    /// Whether it may get new connections. An endpoint of a dead host stays in the model only for those that exist.
+    fn is_available(&self, model: &Model) -> bool {
+        let Self::Remote(remote) = self else { return true };
+        model.peer_avoidance(&remote.spec.peer) != Some(Avoidance::Always)
     }
 
     /// The name and aliases, in lower case.

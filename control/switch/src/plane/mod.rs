@@ -12,6 +12,7 @@
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
 //! | `reserved`, `proxy` | published ports |
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
+//! | `fences` | keeps a silent peer's flows from the new owners of addresses |
 //! | `hot_restart`, `handoff`, `takeover`, `saved_counters`, `direct_egress` | hot restart |
 //!
 //! A [`WorkerError`](dataplane::worker::WorkerError) means that a worker has exited.
@@ -29,6 +30,7 @@ mod device;
 mod direct_egress;
 mod engine_device;
 mod error;
+mod fences;
 mod fill;
 mod frame_match;
 mod handoff;
@@ -98,6 +100,7 @@ pub use tap::remove_strays;
 pub use xdp_stats::XskStats;
 
 use connections::{Connections, Datapath};
+use fences::Fences;
 use mac_table::MacTable;
 use offload::{FlowOffload, OffloadContext};
 use takeover::InheritedState;
@@ -117,6 +120,7 @@ pub struct Plane {
     tables: Publication<Tables>,
     pub(crate) mac_table: MacTable,
     pub(crate) conntrack: Connections,
+    pub(crate) fences: Fences,
     resources: PortResources,
     /// The flow offload state; `None` until the tc programs are loaded.
     offload: Option<FlowOffload>,
@@ -210,7 +214,8 @@ impl Plane {
     /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
     /// refers to removed objects, including connections and offloaded flows. Fails with
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
-    pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
+    pub fn publish(&mut self, mut tables: Tables) -> Result<(), PlaneError> {
+        self.fences.apply(&mut tables);
         let (connections, datapath) = self.conntrack_parts();
         let scope = Scope::between(&datapath.tables, &tables);
         connections.before_publish(&datapath, &tables, &scope)?;
@@ -275,6 +280,9 @@ impl Plane {
 
     /// Does the periodic work of conntrack. Call it about once a second.
     pub(crate) fn maintain_connections(&mut self, has_services: bool) -> Result<(), PlaneError> {
+        if let Some(sweeper) = self.offloaded() {
+            sweeper.catch_up(self.now(), monotonic().into());
+        }
         let (connections, datapath) = self.conntrack_parts();
         connections.maintain(&datapath)?;
         if has_services {

@@ -14,6 +14,7 @@ use protocols::host_stack::{Host, Wiring};
 
 use super::connections::Connections;
 use super::conntrack_tables::{ConntrackTables, conntrack_tables};
+use super::fences::Fences;
 use super::mac_table::{self, MacTable};
 use super::packets::PacketMemory;
 use super::takeover::InheritedState;
@@ -115,6 +116,7 @@ impl Plane {
             tables,
             mac_table: MacTable::new(fdb),
             conntrack: Connections::new(conntrack),
+            fences: Fences::default(),
             resources,
             offload: None,
             has_big_tcp: settings.big_tcp,

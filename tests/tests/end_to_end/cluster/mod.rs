@@ -5,6 +5,7 @@ mod managers;
 mod membership;
 mod networks;
 mod permissions;
+mod silent_host;
 mod upgrades;
 
 use api::show::cluster::View;
