@@ -48,8 +48,8 @@ pub struct Limited {
     limits: Arc<Limits>,
     /// The origin of the worker's clock.
     origin: Instant,
-    /// Whether the port has a readiness descriptor. If so, the worker polls it only when it is readable, rather than in every iteration.
-    has_readiness_fd: bool,
+    /// Whether the worker polls the port in every iteration, rather than only when a descriptor is readable.
+    is_always_polled: bool,
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
     deadline: Option<Nanos>,
@@ -115,14 +115,14 @@ impl DelayQueue {
 impl Limited {
     /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
-        let has_readiness_fd = !port.readiness().is_empty();
+        let is_always_polled = port.readiness().is_empty() && !port.is_transmit_only();
         let (deadline, scratch_batch) = (None, Vec::with_capacity(MAX_QUEUED));
         let (rx_queue, tx_queue) = (DelayQueue::new(), DelayQueue::new());
         Self {
             port,
             limits,
             origin,
-            has_readiness_fd,
+            is_always_polled,
             timer,
             deadline,
             rx_queue,
@@ -196,7 +196,7 @@ impl Port for Limited {
         self.scratch_batch = scratch;
         batch.extend(std::iter::from_fn(|| self.rx_queue.pop_due(now)).take(budget));
         self.arm_timer(now);
-        if status == ReceiveStatus::Empty && !self.has_readiness_fd && self.next().is_some() {
+        if status == ReceiveStatus::Empty && self.is_always_polled && self.next().is_some() {
             status = ReceiveStatus::More;
         }
         status
@@ -240,7 +240,7 @@ impl Port for Limited {
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
         let mut readiness_fds = self.port.readiness();
-        if self.has_readiness_fd {
+        if !self.is_always_polled {
             readiness_fds.push(self.timer.0.as_fd());
         }
         readiness_fds

@@ -80,6 +80,11 @@ pub trait Port: Send {
     /// The descriptors that become readable when frames arrive; empty for ports whose sender wakes the worker directly.
     fn readiness(&self) -> Vec<BorrowedFd<'_>>;
 
+    /// Whether the queue never has frames to receive, so that it need not be polled.
+    fn is_transmit_only(&self) -> bool {
+        false
+    }
+
     /// Appends up to `budget` frames that the port has buffered, without reading more from the
     /// device. Called before a hot restart; most ports buffer none.
     fn leftover(

@@ -318,9 +318,9 @@ impl<P: Pipeline> Worker<P> {
         placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let owns_queue = matches!(placement, Placement::Here(_));
+        let receives = matches!(&placement, Placement::Here(queue) if !queue.is_transmit_only());
         self.engine.attach(port, placement, counters);
-        if !owns_queue {
+        if !receives {
             return Ok(());
         }
         let readiness_fds = self.engine.queue(port).map(Port::readiness).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Several workers, each with a queue of every device.
+//! Several workers share the queues of devices.
 
 use dataplane::port::tap::device;
 use perf::lab::traffic::udp;
@@ -54,6 +54,48 @@ fn a_device_is_kept_when_the_number_of_workers_changes() {
         let new_link = testbed.link("a").unwrap();
         assert_eq!((new_link.index, new_link.mac), (old_link.index, old_link.mac), "{workers}");
         check_tcp(&testbed);
+    }
+}
+
+/// A process that exits waits for an RCU grace period with each packet socket.
+#[test]
+fn a_veth_has_one_queue_and_one_socket_for_any_number_of_workers() {
+    let testbed = Testbed::start(plan(Kind::VethPacket, "[0, 1, 2]"));
+    assert_eq!(testbed.link("a").unwrap().rx_queues, 1);
+    let private_netns = Netns::open(testbed.host().own_netns()).unwrap();
+    assert_eq!(private_netns.proc_net("packet").lines().skip(1).count(), 2);
+}
+
+/// With AF_XDP, the veth gets a queue per worker, as every veth did before version 0.4.0.
+#[test]
+fn a_veth_keeps_its_routes_whatever_its_number_of_queues() {
+    let mut testbed = Testbed::start(plan(Kind::VethXdp, "[0, 1]"));
+    let old_link = testbed.link("a").unwrap();
+    assert_eq!(old_link.rx_queues, 2);
+    testbed.netns("a").exec(&format!("ip route add 192.0.2.0/24 dev {DEVICE}"));
+    let restarts =
+        [(Kind::VethXdp, "[0]"), (Kind::VethPacket, "[0, 1, 2]"), (Kind::VethPacket, "[0]")];
+    for (kind, workers) in restarts {
+        testbed.stop(Exit::Stopped);
+        testbed.launch_with(plan(kind, workers));
+        testbed.wait_for_pings("a", "b");
+        assert_eq!(testbed.link("a").unwrap().index, old_link.index, "{kind:?}, {workers}");
+        assert_contains(&testbed.netns("a").exec("ip route"), "192.0.2.0/24");
+    }
+}
+
+/// Each worker has its own delay queue, also one that only transmits on the veth.
+#[test]
+fn a_rate_limit_delivers_the_delayed_packets_of_every_worker() {
+    let limit = "limits = { ingress = { rate = \"1Mbps\", burst = \"2KiB\" } }";
+    let plan = Plan::new().network("web", "").port("a", limit).with_ports(&["b", "c"]);
+    let testbed = Testbed::start(plan.host("workers = [0, 1]"));
+    let server = testbed.netns("a").udp_receiver((testbed.address("a", V4), 0), TIMEOUT);
+    for sender in ["b", "c"] {
+        testbed.wait_for_pings(sender, "a");
+        let client = testbed.netns(sender).connect_udp(server.local_addr().unwrap(), TIMEOUT);
+        (0..4).for_each(|_| _ = client.send(&[0; 1000]).unwrap());
+        (0..4).for_each(|_| _ = server.recv(&mut [0]).unwrap());
     }
 }
 

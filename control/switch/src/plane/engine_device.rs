@@ -126,7 +126,9 @@ impl EngineDevice {
         let veth::Opened { near, is_adopted } =
             match veth::find_heddle_end(queues.resources(), &self.config)? {
                 Some(near) => veth::Opened { near, is_adopted: true },
-                None => veth::open_pair(queues, &netns, &mut open_netlink(&netns)?, &self.config)?,
+                None => {
+                    veth::open_pair(queues, &netns, &mut open_netlink(&netns)?, &self.config, io)?
+                }
             };
         if is_adopted {
             self.in_container(queues.port.name(), &veth::restrict_features);

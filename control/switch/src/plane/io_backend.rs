@@ -19,8 +19,8 @@ use ::netdev::netlink::{Link, netdev};
 use ::netdev::netns::Netns;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
-use dataplane::port::af_packet::Queue;
-use dataplane::port::af_packet::socket::{self, Frames, Membership, Options};
+use dataplane::port::af_packet::socket::{self, Frames, Membership, Options, Socket};
+use dataplane::port::af_packet::{Queue, Transmitter};
 use dataplane::port::af_xdp::{self, AfXdp};
 use dataplane::port::{Port, udp};
 use dataplane::wire;
@@ -68,6 +68,12 @@ impl<'a> OpenRequest<'a> {
         let is_own_device = spec.host_device().is_none();
         Self { resources, netns, link, port, workers, frame_match, is_own_device }
     }
+
+    /// How many workers receive from the device, if it has packet or UDP sockets. heddle's veths have a single socket: there may be hundreds,
+    /// and a process that exits waits for one RCU grace period per packet socket.
+    fn receiver_count(&self) -> usize {
+        if self.is_own_device { 1 } else { self.workers.len() }
+    }
 }
 
 /// An open backend and its queues, by worker.
@@ -95,10 +101,7 @@ impl OpenedBackend {
 
 /// Opens a device's queues, which receive frames from then on. After an error nothing stays open.
 pub(super) fn open(request: &OpenRequest<'_>) -> Result<OpenedBackend, IoBackendError> {
-    let (ledger, device) = (&request.resources.ledger, request.link.index);
-    let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
-    let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
-    match choose(&request.frame_match, request.link, || Ok(request.netns.run(has_zero_copy)??))? {
+    match choose(&request.frame_match, request.link, || has_zero_copy(request))? {
         (BackendKind::Xdp, why) => match open_xdp(request, why.clone()) {
             Err(error) if why == BackendReason::Hardware && !error.is_transient() => {
                 tracing::info!(device = request.link.name, %error, "using sockets instead of AF_XDP");
@@ -109,6 +112,13 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<OpenedBackend, IoBackend
         },
         (BackendKind::Sockets, why) => open_sockets(request, why),
     }
+}
+
+fn has_zero_copy(request: &OpenRequest<'_>) -> Result<bool, IoBackendError> {
+    let (ledger, device) = (&request.resources.ledger, request.link.index);
+    let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
+    let query = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
+    Ok(request.netns.run(query)??)
 }
 
 /// Opens kernel sockets on an underlay that uses AF_XDP, because AF_XDP cannot reach a peer
@@ -159,9 +169,9 @@ fn open_sockets(
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
     let FrameMatch::Tunnels(_, tunnels) = request.frame_match else {
-        let queues = packet_queues(request, frames_to_receive(request), request.workers.len())?;
-        let queues = queues.into_iter().map(|queue| Box::new(queue) as _).collect();
-        return Ok(OpenedBackend::from_sockets(request, queues, false, why));
+        let sockets =
+            packet_sockets(request, frames_to_receive(request), request.receiver_count())?;
+        return Ok(OpenedBackend::from_sockets(request, share_out(request, sockets), false, why));
     };
     let open_udp = |port| {
         udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
@@ -203,11 +213,36 @@ pub(super) fn udp_queues(
     Ok(sockets.into_iter().map(move |sockets| Box::new(udp::Queue::new(id, sockets)) as _))
 }
 
+/// Each worker's queue, from one packet socket per worker or from a single one. The port's number selects the worker that reads a single
+/// socket, and all workers transmit on it.
+fn share_out(request: &OpenRequest<'_>, sockets: Vec<Socket>) -> Vec<Box<dyn Port>> {
+    let receiver = |socket| Box::new(Queue::new(request.port, socket)) as Box<dyn Port>;
+    let [socket] = &sockets[..] else { return sockets.into_iter().map(receiver).collect() };
+    let reader = request.port.index() % request.workers.len();
+    let queue_of = |worker| {
+        if worker == reader {
+            receiver(socket.clone())
+        } else {
+            Box::new(Transmitter::new(socket.clone()))
+        }
+    };
+    (0..request.workers.len()).map(queue_of).collect()
+}
+
 fn packet_queues(
     request: &OpenRequest<'_>,
     frames: Frames,
-    sockets: usize,
+    count: usize,
 ) -> Result<Vec<Queue>, IoBackendError> {
+    let sockets = packet_sockets(request, frames, count)?;
+    Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
+}
+
+fn packet_sockets(
+    request: &OpenRequest<'_>,
+    frames: Frames,
+    sockets: usize,
+) -> Result<Vec<Socket>, IoBackendError> {
     // A veth has no MAC filter, so it needs no promiscuous mode.
     let needs_promiscuous =
         frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
@@ -215,9 +250,7 @@ fn packet_queues(
     let options = Options { sockets, frames, membership, ..Options::default() };
     let is_receiver = matches!(frames, Frames::All | Frames::ForOthers);
     let filter = is_receiver.then(|| offload_filter(request)).flatten();
-    let sockets =
-        request.netns.within(|| socket::open_filtered(request.link.index, &options, filter))??;
-    Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
+    Ok(request.netns.within(|| socket::open_filtered(request.link.index, &options, filter))??)
 }
 
 fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {

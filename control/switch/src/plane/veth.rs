@@ -1,9 +1,11 @@
 //! Veth pairs: the far end is named and addressed in the container, and the near end is served by
 //! sockets in heddle's private namespace.
 //!
-//! In the private namespace nothing answers for the near end or filters it. The near end has one queue
-//! per worker and is named after a hash of its alias. The alias is set last, so a device without one is
-//! left over from an interrupted start. The far end goes up once it is served.
+//! In the private namespace nothing answers for the near end or filters it. The near end is named after
+//! a hash of its alias. The alias is set last, so a device without one is left over from an interrupted
+//! start. The far end goes up once it is served.
+//!
+//! A new pair has one queue, or one per worker for AF_XDP. An existing pair is adopted with any number.
 
 use std::cell::RefMut;
 use std::path::PathBuf;
@@ -42,7 +44,8 @@ impl DeviceKind for VethDevice {
         let netns = Netns::open(&self.netns)?;
         let (identity, private) = (netns.identity()?, queues.private_netns()?);
         let mut netlink = open_netlink(&netns)?;
-        let Opened { near, is_adopted } = open_pair(queues, &netns, &mut netlink, &self.config)?;
+        let Opened { near, is_adopted } =
+            open_pair(queues, &netns, &mut netlink, &self.config, self.io)?;
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config.name)?;
         }
@@ -134,9 +137,7 @@ fn open(
     let has_container_end = find_old_link(container, netns, config, LINK_KIND)?.is_some();
     let mut old_heddle_end =
         private.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
-    if let Some(stale) =
-        old_heddle_end.take_if(|near| !has_container_end || near.rx_queues != queues)
-    {
+    if let Some(stale) = old_heddle_end.take_if(|_| !has_container_end) {
         // Deleting heddle's end of the stale veth also deletes the container's end.
         private.delete(stale.index)?;
     }
@@ -162,14 +163,16 @@ fn open(
     result.map(|()| Opened { near: heddle_end, is_adopted })
 }
 
-/// Calls [`open`] with one queue per worker, and enables BIG TCP on a new pair if configured.
+/// Calls [`open`] with the queues that `io` needs, and enables BIG TCP on a new pair if configured.
 pub(super) fn open_pair(
     queues: PortQueues<'_>,
     netns: &Netns,
     container: &mut Netlink,
     config: &DeviceConfig,
+    io: Io,
 ) -> Result<Opened, PortError> {
-    let queue_count = u32::try_from(queues.worker_count()).unwrap_or(1);
+    let queue_count = if io == Io::AfXdp { queues.worker_count() } else { 1 };
+    let queue_count = u32::try_from(queue_count).unwrap_or(1);
     let mut private_socket = private_netlink(queues.resources())?;
     let pair = open(netns, container, &mut private_socket, config, queue_count)?;
     if queues.plane.has_big_tcp && !pair.is_adopted {

@@ -11,6 +11,7 @@ pub mod socket;
 mod system;
 #[cfg(test)]
 mod tests;
+mod transmitter;
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -26,6 +27,7 @@ use crate::offload::Capabilities;
 use crate::time::Nanos;
 use receive::{ReadCounts, ReceiveBuffers};
 use socket::{Frames, Socket};
+pub use transmitter::Transmitter;
 
 /// The minimum number of received frames between two reads of the kernel's drop counter. A socket drops only when its buffer is full, which
 /// normally takes more frames than this. With a smaller buffer, drops are just counted a little later.

@@ -32,6 +32,7 @@ mod mixed;
 mod release;
 mod shared_link;
 mod state;
+mod veths;
 
 use tests::prelude::*;
 

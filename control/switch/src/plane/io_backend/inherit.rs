@@ -1,5 +1,5 @@
-//! Hot restart: adopts the old process's sockets. The XDP program that feeds them stays untouched
-//! and is adopted once the old process has exited, since it has one owner at a time.
+//! Adopts the sockets of another process. In a hot restart, the XDP program that feeds them stays
+//! untouched and is adopted once the old process has exited, since it has one owner at a time.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -20,9 +20,9 @@ use super::stack::DeviceStack;
 use super::xdp_backend::receiving_stack;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
-    frames_to_receive, offload_filter,
+    frames_to_receive, offload_filter, share_out,
 };
-use crate::plane::frame_match::FrameMatch;
+use crate::plane::frame_match::{FrameMatch, Tunnels};
 use crate::plane::handoff::Queue;
 use crate::plane::takeover::InheritedPort;
 
@@ -43,9 +43,8 @@ pub(in crate::plane) fn take_over(
         (BackendKind::Sockets, why) => why,
     };
     let has_esp = inherited.handoff.has_esp;
-    let queues = inherited.queues.into_iter().map(|old| restore_queue(request, old.files, has_esp));
     let queues =
-        queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
+        restore_queues(request, inherited.queues.into_iter().map(|old| old.files), has_esp);
     Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, reason)))
 }
 
@@ -114,11 +113,11 @@ fn restore_sockets(
             sockets.multicast_socket = take_packet_socket(request, &mut workers[0], Frames::Groups);
             is_complete &= sockets.multicast_socket.is_some();
         }
-        FrameMatch::Tunnels(..) => {
+        FrameMatch::Tunnels(_, tunnels) => {
             let files = workers.iter_mut().map(|worker| std::mem::take(&mut worker.files));
-            sockets
-                .vxlan_queues
-                .extend(files.filter_map(|files| restore_queue(request, files, false)));
+            sockets.vxlan_queues.extend(
+                files.filter_map(|files| restore_udp_queue(request, tunnels, files, false)),
+            );
         }
         FrameMatch::All(_) => {}
     }
@@ -180,29 +179,46 @@ impl IoBackend {
     }
 }
 
-/// Rebuilds one worker's queue from its descriptors.
-fn restore_queue(
+/// Rebuilds each worker's queue from the descriptors of each receiver; `None` if one is missing. Versions before 0.4.0 have a packet
+/// socket per worker on a veth too. All of those are kept, because closing one would lose its packets.
+fn restore_queues(
     request: &OpenRequest<'_>,
+    receivers: impl Iterator<Item = Vec<OwnedFd>>,
+    has_esp: bool,
+) -> Option<Vec<Box<dyn Port>>> {
+    let queues = if let FrameMatch::Tunnels(_, tunnels) = request.frame_match {
+        let queues = receivers.map(|files| restore_udp_queue(request, tunnels, files, has_esp));
+        queues.collect::<Option<_>>()?
+    } else {
+        let sockets = receivers.map(|files| restore_packet_socket(request, files));
+        share_out(request, sockets.collect::<Option<_>>()?)
+    };
+    (queues.len() == request.workers.len()).then_some(queues)
+}
+
+fn restore_udp_queue(
+    request: &OpenRequest<'_>,
+    tunnels: &Tunnels,
     mut files: Vec<OwnedFd>,
     has_esp: bool,
 ) -> Option<Box<dyn Port>> {
-    if let FrameMatch::Tunnels(_, tunnels) = request.frame_match {
-        let udp_queue = |files, port| {
-            let local = SocketAddr::new(tunnels.address, port);
-            Some(udp::port(request.port, udp::socket::Sockets::taken_over(local, files)?))
-        };
-        if !has_esp {
-            return udp_queue(files, tunnels.port);
-        }
-        let esp_files = files.split_off(files.len() / 2);
-        let pair = [udp_queue(files, tunnels.port)?, udp_queue(esp_files, UDP_PORT)?];
-        return Some(Box::new(udp::both(pair)));
+    let udp_queue = |files, port| {
+        let local = SocketAddr::new(tunnels.address, port);
+        Some(udp::port(request.port, udp::socket::Sockets::taken_over(local, files)?))
+    };
+    if !has_esp {
+        return udp_queue(files, tunnels.port);
     }
+    let esp_files = files.split_off(files.len() / 2);
+    let pair = [udp_queue(files, tunnels.port)?, udp_queue(esp_files, UDP_PORT)?];
+    Some(Box::new(udp::both(pair)))
+}
+
+fn restore_packet_socket(request: &OpenRequest<'_>, files: Vec<OwnedFd>) -> Option<Socket> {
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
     // Attaching the socket filter does not affect the old process: it passes every frame while the device has no offloaded flows.
     if let Some(filter) = offload_filter(request) {
         sockopt::attach_program(&socket, filter).ok()?;
     }
-    let socket = Socket::taken_over(socket, frames_to_receive(request));
-    Some(Box::new(af_packet::Queue::new(request.port, socket)))
+    Some(Socket::taken_over(socket, frames_to_receive(request)))
 }
