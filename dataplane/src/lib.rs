@@ -20,7 +20,7 @@
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
 //! | `aead/vaes.rs` | AES-GCM with VAES instructions | a key exists only if the processor has them |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |
-//! | `socket_activation.rs` | borrows systemd's descriptors | they stay open |
+//! | `socket_activation.rs` | takes the descriptors of systemd's store, and borrows its other ones | each is either taken, once, or stays open |
 //! | `sigsys.rs` | the SIGSYS handler | it is async-signal-safe |
 //! | `alloc.rs` | counts allocations | it delegates every call to the system allocator |
 #![deny(unsafe_code)]

@@ -32,6 +32,7 @@ mod resources;
 mod runtime;
 mod server;
 mod session;
+mod supervisor;
 mod tcp;
 mod testbed;
 mod threads;
@@ -59,6 +60,7 @@ pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
 pub use server::{serve_tcp, serve_udp};
 pub use session::Session;
+pub use supervisor::Supervisor;
 pub use tcp::{Streams, tcp_load, transfer, transfer_both_ways, wait_for_tcp};
 pub use testbed::{
     Exit, Lan, Overlay, OverlayPlan, SingleHost, Testbed, TopologyPlan, overlay_hosts,

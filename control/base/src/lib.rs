@@ -4,6 +4,7 @@
 
 pub mod clock;
 pub mod cow_map;
+pub mod descriptor_store;
 pub mod descriptors;
 pub mod files;
 pub mod hash;

@@ -9,6 +9,7 @@ use base::unix_socket::Socket;
 use base::unix_socket::access::AllowedClients;
 use daemon::hot_restart::UpgradeRequest;
 use daemon::{Daemon, ShutdownMode};
+use switch::SwitchError;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{JoinHandle, spawn_local};
@@ -49,6 +50,8 @@ impl ApiServer {
         let socket = self.task.await;
         if mode == ShutdownMode::Leave {
             self.daemon.borrow_mut().switch_mut().host_network.flush_conntrack();
+            // Finish the packets that have left the kernel's queues. The others wait there for the next process.
+            self.daemon.borrow().switch().plane.rest().map_err(SwitchError::from)?;
         }
         drop((self.daemon, self.socket));
         tracing::info!("stopped");

@@ -128,10 +128,10 @@ fn raise_open_files() -> Option<u64> {
 }
 
 /// Warns if the limit is too low for the worst case, in which every port uses AF_XDP in its own
-/// container: two sockets per worker, the XDP program's two maps and lock, and two DNS sockets.
+/// container: two sockets per worker, the XDP program's two maps and lock, and DNS's four descriptors with their copies in the store.
 fn warn_of_file_limit(switch: &Switch, limit: Option<u64>) {
     let ports = switch.ports.iter().count();
-    let needed = BASE_OPEN_FILES + ports * (5 + 2 * switch.plane.workers().len());
+    let needed = BASE_OPEN_FILES + ports * (11 + 2 * switch.plane.workers().len());
     if let Some(limit) = limit.filter(|&limit| u64::try_from(needed).is_ok_and(|n| n > limit)) {
         tracing::warn!(limit, needed, ports, "the open file limit (RLIMIT_NOFILE) may be too low");
     }

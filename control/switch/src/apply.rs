@@ -28,6 +28,11 @@ impl Switch {
             self.plane.publish((*self.plane.tables()).clone())?;
         }
         let all_changes = changes.clone();
+        let is_first_plan = !std::mem::replace(&mut self.has_applied_plan, true);
+        if is_first_plan {
+            // Queries are waiting already, and the DNS thread can open its listeners while this thread opens the devices.
+            self.plane.names().follow(changes.clone(), next.model());
+        }
         let affects_ports = affects_ports(&changes);
         let affects_host = affects_host(&changes, next.model());
         self.host_updater().begin_change(&changes, next.model());
@@ -57,7 +62,14 @@ impl Switch {
             self.host_updater().apply();
         }
         self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
-        self.plane.names().follow(all_changes, self.inventory.model());
+        if affects_ports {
+            self.ports.store_queues(&self.plane);
+        }
+        if is_first_plan {
+            self.plane.names().wait_for_listeners();
+        } else {
+            self.plane.names().follow(all_changes, self.inventory.model());
+        }
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");
         }
@@ -116,9 +128,11 @@ impl Switch {
             return Ok(());
         }
         self.plane.conntrack.record_owners(changes);
+        Ports::begin_batch(&self.plane);
         for change in changes {
             self.prepare_device(change, model)?;
         }
+        self.ports.finish_batch(&self.plane)?;
         update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
         self.peers.apply_changes(changes, model);
         self.host_updater().flush_reassigned(changes);

@@ -107,6 +107,7 @@ pub struct Switch {
     alias_prefix: String,
     cores: Vec<Option<usize>>,
     change_signal: Arc<Notify>,
+    has_applied_plan: bool,
 }
 
 impl Switch {
@@ -152,6 +153,7 @@ impl Switch {
             alias_prefix,
             cores,
             change_signal: Arc::default(),
+            has_applied_plan: false,
         })
     }
 

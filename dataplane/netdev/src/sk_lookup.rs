@@ -16,10 +16,16 @@ use crate::bpf::{self, Object};
 
 static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/lookup.o");
 
-/// An attached program. The kernel removes it when this value is dropped or the process ends.
+/// An attached program. The kernel removes it when the last copy of its descriptor is closed.
 #[derive(Debug)]
 pub struct Redirect {
-    _link: OwnedFd,
+    link: OwnedFd,
+}
+
+impl From<Redirect> for OwnedFd {
+    fn from(redirect: Redirect) -> Self {
+        redirect.link
+    }
 }
 
 impl Redirect {
@@ -43,6 +49,6 @@ impl Redirect {
             .map(|(protocol, socket)| ([ip, port, protocol.into()], socket.as_raw_fd()));
         let program = Object::with_entries(BPF_OBJECT, &sockets)?.load("heddle_lookup", &[]);
         let program = program.map_err(|error| error.source)?;
-        Ok(Self { _link: bpf::link_sk_lookup(program.as_fd(), netns.as_fd())? })
+        Ok(Self { link: bpf::link_sk_lookup(program.as_fd(), netns.as_fd())? })
     }
 }

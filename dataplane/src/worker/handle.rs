@@ -74,14 +74,20 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         &self,
         command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
     ) -> Result<R, WorkerError> {
-        let exit_error = || WorkerError::Ended(self.id);
+        self.submit(command)()
+    }
+
+    /// Sends `command` to the worker. Returns a function that waits for its result.
+    fn submit<R: Send + 'static>(
+        &self,
+        command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
+    ) -> impl FnOnce() -> Result<R, WorkerError> {
         let (reply, result) = channel();
         let command: Command<P> = Box::new(move |worker| {
             let _ = reply.send(command(worker));
         });
-        self.commands.send(command).map_err(|_| exit_error())?;
-        self.doorbell.ring().map_err(|_| exit_error())?;
-        result.recv().map_err(|_| exit_error())
+        let is_sent = self.commands.send(command).is_ok() && self.doorbell.ring().is_ok();
+        move || is_sent.then(|| result.recv().ok()).flatten().ok_or(WorkerError::Ended(self.id))
     }
 
     /// Attaches a port to this worker. An existing queue of the port is drained, replaced between
@@ -95,13 +101,23 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
+        self.begin_attach(port, placement, counters)()
+    }
+
+    /// Like [`attach`](Self::attach), but returns a function that waits for the result, so that all workers can attach a port at once.
+    pub fn begin_attach(
+        &self,
+        port: PortId,
+        placement: Placement,
+        counters: Arc<PortCounters>,
+    ) -> impl FnOnce() -> Result<(), WorkerError> {
         let close_later = self.deferred_close();
-        let (result, _previous) = self.ask(move |worker| {
+        let wait = self.submit(move |worker| {
             worker.drain_port(port);
             let previous = worker.detach(port).map(close_later);
             (worker.attach(port, placement, counters), previous)
-        })?;
-        result
+        });
+        move || wait().and_then(|(result, _previous)| result)
     }
 
     /// Replaces a port's queue by `extend(queue)` between two batches, so that no queued frame is

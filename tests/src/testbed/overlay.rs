@@ -137,8 +137,13 @@ impl Testbed<Overlay> {
 
     /// Starts one host's heddle with a new plan. The other hosts keep their current configuration.
     pub fn launch_with(&mut self, host: usize, plan: Plan) {
-        self.topology.set_plan(plan);
+        self.set_plan(plan);
         self.launch(host);
+    }
+
+    /// Replaces the plan for the daemons that start later.
+    pub fn set_plan(&mut self, plan: Plan) {
+        self.topology.set_plan(plan);
     }
 
     /// Starts another build of heddle on a host.

@@ -160,9 +160,14 @@ impl Testbed {
 
     /// Starts heddle with the configuration that `plan` describes.
     pub fn launch_with(&mut self, plan: Plan) {
+        self.set_plan(plan);
+        self.launch();
+    }
+
+    /// Replaces the plan for the next start, and creates its missing containers.
+    pub fn set_plan(&mut self, plan: Plan) {
         self.topology.plan = plan;
         self.create_containers();
-        self.launch();
     }
 
     /// Starts another build of heddle, or a script that executes heddle.

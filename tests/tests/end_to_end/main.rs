@@ -23,6 +23,7 @@ mod cni_specification;
 mod container_names;
 mod corpus;
 mod cycles;
+mod descriptor_store;
 mod device_isolation;
 mod devices;
 mod dns;

@@ -122,6 +122,18 @@ impl Request {
         self.metadata.checking_disabled
     }
 
+    /// Encodes a query that parses as this one.
+    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+        let mut message = Message::new(self.metadata.id, MessageType::Query, OpCode::Query);
+        message.metadata = self.metadata;
+        message.add_query(self.question.clone());
+        message.edns = self.dnssec_ok.map(edns_record);
+        if let Some(edns) = &mut message.edns {
+            edns.set_max_payload(u16::try_from(self.max_response_len).ok()?);
+        }
+        message.to_vec().ok()
+    }
+
     /// Encodes the response. If records do not fit, it sets TC, so that the client retries over
     /// TCP.
     pub fn respond(&self, response: Response) -> Vec<u8> {

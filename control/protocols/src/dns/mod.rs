@@ -12,7 +12,7 @@
 //! | channel of model changes | control | the DNS thread |
 //! | [`Counters`] | the DNS thread | control |
 //!
-//! No other thread waits for it: a query that finds the ring full is a counted drop.
+//! The data path never waits for it: a query that finds the ring full is a counted drop.
 //!
 //! [`Zones`] is the name index, [`answer()`] builds authoritative responses, and [`Forwarder`]
 //! tracks upstream queries. None of them has a socket or a clock.
@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dataplane::counters::Counter;
 use dataplane::sleep::{Bell, Doorbell};
@@ -57,13 +57,17 @@ pub use resolv::{LineFault, ResolvConf, UnusableLine};
 pub use tcp_framing::{FrameDecoder, framed};
 pub use zone::{NameMatch, SrvTarget, Zones, list};
 
+use base::descriptor_store::DescriptorStore;
 use base::privileges::{PrivilegedHelper, SandboxProfile, confine};
 use model::{Change, Model};
 
 use gateway_channel::DnsClientEnd;
+use netns_listeners::NetnsListeners;
 
 pub(crate) const DNS_PORT: u16 = 53;
 const WAKER: Token = Token(0);
+/// How long the control thread waits for the DNS thread to pause. No packets are forwarded meanwhile.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// DNS counters, written by the DNS thread.
 #[derive(Debug, Default)]
@@ -103,6 +107,11 @@ impl Counters {
 enum Command {
     /// Apply these configuration changes to the zones. The model is the state after the changes.
     Update(Vec<Change>, Box<Model>),
+    /// Open all missing listeners, close the sockets of an earlier process that are left over, and then drop this sender.
+    Listen(Sender<()>),
+    /// Stop reading at 127.0.0.11, handle the gateways' queued queries, and then drop this sender.
+    Pause(Sender<()>),
+    Resume,
     Stop,
 }
 
@@ -118,6 +127,14 @@ impl DnsServer {
     /// Starts the DNS thread with empty zones. `host` wakes the host stack, which gets the returned
     /// end of the gateway channel.
     pub fn start(host: Arc<Bell>) -> io::Result<(Self, DnsClientEnd)> {
+        Self::start_with_store(host, DescriptorStore::default())
+    }
+
+    /// Like [`DnsServer::start`], and keeps the sockets at 127.0.0.11 in `store`, from which it also adopts those of an earlier process.
+    pub fn start_with_store(
+        host: Arc<Bell>,
+        store: DescriptorStore,
+    ) -> io::Result<(Self, DnsClientEnd)> {
         let poll = Poll::new()?;
         let waker: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
@@ -127,7 +144,8 @@ impl DnsServer {
         let helper = PrivilegedHelper::start()?;
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
-            server::Server::new(poll, receiver, server_end, thread_counters, helper)
+            let listeners = NetnsListeners::new(store);
+            server::Server::new(poll, receiver, server_end, thread_counters, helper, listeners)
                 .run(&thread_waker, Instant::now());
         })?;
         Ok((Self { commands, waker, thread: Some(thread), counters }, client_end))
@@ -136,6 +154,25 @@ impl DnsServer {
     /// Sends configuration changes to the DNS thread. `model` is the state after the changes.
     pub fn follow(&self, changes: Vec<Change>, model: &Model) {
         self.send_command(Command::Update(changes, Box::new(model.clone())));
+    }
+
+    /// Waits until every container has its listener at 127.0.0.11, and closes the other sockets of an earlier process.
+    pub fn wait_for_listeners(&self) {
+        let (sender, done) = channel();
+        self.send_command(Command::Listen(sender));
+        let _ = done.recv();
+    }
+
+    /// Leaves new queries at 127.0.0.11 to another process. Returns when the queries that the host stack has passed on are answered or forwarded.
+    pub fn pause(&self) {
+        let (sender, done) = channel();
+        self.send_command(Command::Pause(sender));
+        let _ = done.recv_timeout(PAUSE_TIMEOUT);
+    }
+
+    /// Ends a [pause](Self::pause).
+    pub fn resume(&self) {
+        self.send_command(Command::Resume);
     }
 
     /// The DNS counters.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use base::descriptor_store::{DescriptorStore, Key, Kind};
 use base::privileges::PrivilegedHelper;
 use config::container::PODMAN_PREFIX;
 use config::service::BackendTarget;
@@ -38,15 +39,24 @@ pub(super) struct NetnsListeners {
     /// When opening the sockets last failed, for each namespace where it did.
     failed_at: HashMap<Identity, Duration>,
     next_scan: Duration,
+    store: DescriptorStore,
+    /// Whether another process reads the sockets that come from the store.
+    is_paused: bool,
 }
 
 pub(super) struct NetnsListener {
     pub(super) sockets: NetnsSockets,
     /// The networks whose names the container can resolve.
     pub(super) scope: Vec<SegmentId>,
+    /// Whether another process reads the sockets.
+    pub(super) is_paused: bool,
 }
 
 impl NetnsListeners {
+    pub(super) fn new(store: DescriptorStore) -> Self {
+        Self { store, ..Self::default() }
+    }
+
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
             _ if change.affects_host_port() => return,
@@ -110,8 +120,11 @@ impl NetnsListeners {
         let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
         let all_netns_exist = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(netns_ids, zones);
-        for (_, number) in self.ids_by_netns.extract_if(|id, _| !namespaces.contains_key(id)) {
-            self.listeners_by_id.remove(&number);
+        for (id, number) in self.ids_by_netns.extract_if(|id, _| !namespaces.contains_key(id)) {
+            self.store.remove(&store_key(id));
+            if let Some(mut listener) = self.listeners_by_id.remove(&number) {
+                listener.sockets.deregister(registry);
+            }
         }
         self.failed_at
             .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
@@ -121,28 +134,74 @@ impl NetnsListeners {
                 self.ids_by_netns.get(&id).and_then(|n| self.listeners_by_id.get_mut(n))
             {
                 listener.scope = scope;
-            } else if opened_count < MAX_OPENS_PER_SCAN && !self.failed_at.contains_key(&id) {
-                match open_sockets(helper, netns.clone()) {
-                    Ok(mut sockets) => {
-                        opened_count += 1;
-                        self.last_id += 1;
-                        sockets.register(registry, self.last_id);
-                        self.ids_by_netns.insert(id, self.last_id);
-                        self.listeners_by_id.insert(self.last_id, NetnsListener { sockets, scope });
-                    }
-                    Err(error) => {
-                        tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
-                        self.failed_at.insert(id, now);
-                    }
-                }
+            } else if let Some(sockets) = self.claim_sockets(id) {
+                self.add(id, NetnsListener { sockets, scope, is_paused: self.is_paused }, registry);
+            } else if opened_count < MAX_OPENS_PER_SCAN
+                && let Some(sockets) = self.open_sockets(helper, id, netns, now)
+            {
+                opened_count += 1;
+                self.add(id, NetnsListener { sockets, scope, is_paused: false }, registry);
             }
         }
-        let interval = match opened_count {
+        let pause = pause_after_scan(started_at.elapsed());
+        self.next_scan = match opened_count {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
-            0 if all_netns_exist => IDLE_SCAN_INTERVAL,
-            _ => SCAN_INTERVAL,
+            0 if all_netns_exist => now + IDLE_SCAN_INTERVAL.max(pause),
+            _ => now + SCAN_INTERVAL.max(pause),
         };
-        self.next_scan = now + interval.max(pause_after_scan(started_at.elapsed()));
+    }
+
+    /// Whether a scan is needed to apply a change, or to open more listeners.
+    pub(super) fn is_behind(&self) -> bool {
+        self.next_deadline() == Some(Duration::ZERO)
+    }
+
+    /// Closes the sockets that an earlier process had in namespaces without a listener.
+    pub(super) fn remove_unclaimed(&self) {
+        self.store.remove_unclaimed(Kind::Dns);
+    }
+
+    /// Leaves the queries in all current sockets to the other process of a hot restart, or reads them again. Returns the listeners' IDs.
+    pub(super) fn set_paused(&mut self, is_paused: bool) -> impl Iterator<Item = usize> {
+        self.is_paused = is_paused;
+        self.listeners_by_id.values_mut().for_each(|listener| listener.is_paused = is_paused);
+        self.listeners_by_id.keys().copied()
+    }
+
+    fn add(&mut self, id: Identity, mut listener: NetnsListener, registry: &Registry) {
+        self.last_id += 1;
+        listener.sockets.register(registry, self.last_id);
+        self.ids_by_netns.insert(id, self.last_id);
+        self.listeners_by_id.insert(self.last_id, listener);
+    }
+
+    fn claim_sockets(&self, id: Identity) -> Option<NetnsSockets> {
+        NetnsSockets::from_descriptors(self.store.claim(&store_key(id))?)
+    }
+
+    /// Opens and stores the sockets of a namespace, through the privileged helper, unless that has failed recently.
+    fn open_sockets(
+        &mut self,
+        helper: &PrivilegedHelper,
+        id: Identity,
+        netns: String,
+        now: Duration,
+    ) -> Option<NetnsSockets> {
+        if self.failed_at.contains_key(&id) {
+            return None;
+        }
+        let path = netns.clone();
+        let open = || -> Result<_, OpenError> {
+            let sockets = helper.ask(move || NetnsSockets::open(&Netns::open(path)?))??;
+            self.store.insert(&store_key(id), &sockets.descriptors())?;
+            Ok(sockets)
+        };
+        let result = open();
+        if let Err(error) = &result {
+            tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
+            self.failed_at.insert(id, now);
+        }
+        result.ok()
     }
 
     /// The container namespaces that exist now, each with its name or path and its networks. It excludes heddle's own namespace, and those
@@ -193,9 +252,9 @@ impl NetnsListeners {
     }
 }
 
-/// Opens the sockets inside a namespace, through the privileged helper.
-fn open_sockets(helper: &PrivilegedHelper, path: String) -> Result<NetnsSockets, OpenError> {
-    helper.ask(move || NetnsSockets::open(&Netns::open(path)?))?
+/// The key of a namespace's sockets. They keep the namespace alive, so no other one can get its inode number.
+fn store_key(Identity { device, inode }: Identity) -> Key {
+    Key::new(Kind::Dns, &format!("{device} {inode}"))
 }
 
 /// The identity of each namespace; `None` for heddle's own.

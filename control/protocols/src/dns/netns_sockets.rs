@@ -2,12 +2,12 @@
 //!
 //! Binding port 53 would keep a DNS server in the container from binding it on all addresses. So the
 //! sockets have ephemeral ports, and a [`Redirect`] delivers the queries to them. All of this exists
-//! only as descriptors: a crash leaves nothing behind, and during a hot restart the redirect of the
-//! new process overrides the sockets of the old one.
+//! only as descriptors, which the next process gets from the descriptor store. If it has to open new
+//! ones, its redirect overrides the old sockets.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Once;
 
 use mio::net::{TcpListener, UdpSocket};
@@ -30,9 +30,9 @@ pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
     pub(super) udp_socket: UdpSocket,
     pub(super) listener: TcpListener,
-    /// The redirect from port 53, and a raw socket that sends responses from that port. `None` if the sockets are bound to port 53
+    /// The link of the redirect from port 53, and a raw socket that sends responses from that port. `None` if the sockets are bound to port 53
     /// directly.
-    redirect: Option<(Redirect, OwnedFd)>,
+    redirect: Option<(OwnedFd, OwnedFd)>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +52,30 @@ impl NetnsSockets {
         })??)
     }
 
+    /// Adopts the [descriptors](Self::descriptors) of another process; `None` if one is missing.
+    pub(super) fn from_descriptors(descriptors: Vec<OwnedFd>) -> Option<Self> {
+        let mut descriptors = descriptors.into_iter();
+        let udp_socket = UdpSocket::from(descriptors.next()?);
+        let listener = TcpListener::from(descriptors.next()?);
+        let redirect = descriptors.next().zip(descriptors.next());
+        let is_reachable =
+            redirect.is_some() || udp_socket.local_addr().ok()? == RESOLVER_ADDRESS.into();
+        is_reachable.then_some(Self { udp_socket, listener, redirect })
+    }
+
+    pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        let redirect =
+            self.redirect.iter().flat_map(|(link, raw_fd)| [link.as_fd(), raw_fd.as_fd()]);
+        [self.udp_socket.as_fd(), self.listener.as_fd()].into_iter().chain(redirect).collect()
+    }
+
+    /// Stops polling the sockets. Closing them does not, while another process has a copy.
+    pub(super) fn deregister(&mut self, registry: &Registry) {
+        // This fails only if the registration has failed.
+        let _ = registry.deregister(&mut self.udp_socket);
+        let _ = registry.deregister(&mut self.listener);
+    }
+
     /// Registers the sockets for polling, with tokens that encode the container's `number`.
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
         let [udp, tcp] =
@@ -68,9 +92,14 @@ impl NetnsSockets {
         let Some((_, raw_fd)) = &self.redirect else {
             return self.udp_socket.send_to(message, client);
         };
-        let mut packet = vec![0; udp::headers_len(client) + message.len()];
-        udp::write_packet(&mut packet, RESOLVER_ADDRESS.into(), client, message);
-        Ok(net::sendto(raw_fd, &packet, SendFlags::empty(), &client)?)
+        send_raw(raw_fd, RESOLVER_ADDRESS.into(), client, message)
+    }
+
+    /// Puts a client's query back into the UDP socket, for the next process. Without the raw socket, the client has to repeat it.
+    pub(super) fn requeue(&self, query: &[u8], client: SocketAddr) {
+        if let Some((_, raw_fd)) = &self.redirect {
+            let _ = send_raw(raw_fd, client, RESOLVER_ADDRESS.into(), query);
+        }
     }
 
     fn open_with_redirect(netns: &Netns) -> io::Result<Self> {
@@ -79,7 +108,7 @@ impl NetnsSockets {
         let raw_fd = net::socket_with(family, SocketType::RAW, SOCKET_FLAGS, protocol)?;
         let (udp, tcp) = (sockets.udp_socket.as_fd(), sockets.listener.as_fd());
         let redirect = Redirect::attach(netns, RESOLVER_ADDRESS, udp, tcp)?;
-        Ok(Self { redirect: Some((redirect, raw_fd)), ..sockets })
+        Ok(Self { redirect: Some((redirect.into(), raw_fd)), ..sockets })
     }
 
     fn open_on_port_53(cause: &io::Error) -> io::Result<Self> {
@@ -104,6 +133,17 @@ impl NetnsSockets {
         let udp_socket = UdpSocket::from_std(udp.into());
         Ok(Self { udp_socket, listener: TcpListener::from_std(tcp.into()), redirect: None })
     }
+}
+
+fn send_raw(
+    socket: &OwnedFd,
+    from: SocketAddr,
+    to: SocketAddr,
+    message: &[u8],
+) -> io::Result<usize> {
+    let mut packet = vec![0; udp::headers_len(to) + message.len()];
+    udp::write_packet(&mut packet, from, to, message);
+    Ok(net::sendto(socket, &packet, SendFlags::empty(), &to)?)
 }
 
 fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
@@ -42,6 +42,8 @@ pub(super) struct Server {
     counters: Arc<Counters>,
     zones: Zones,
     listeners: NetnsListeners,
+    /// The sender of a [`Command::Listen`] that has not completed.
+    listen_waiter: Option<Sender<()>>,
     connections: HashMap<usize, ClientConnection>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
@@ -92,6 +94,7 @@ impl Server {
         dns_channel: DnsServerEnd,
         counters: Arc<Counters>,
         helper: PrivilegedHelper,
+        listeners: NetnsListeners,
     ) -> Self {
         // Use at most an eighth of the descriptor limit; ports need the rest.
         let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -103,7 +106,8 @@ impl Server {
             dns_channel,
             counters,
             zones: Zones::default(),
-            listeners: NetnsListeners::default(),
+            listeners,
+            listen_waiter: None,
             connections: HashMap::new(),
             forwarder: Forwarder::new(max_in_flight),
             sockets: Sockets::default(),
@@ -138,6 +142,7 @@ impl Server {
                 self.handle_event(token, now);
             }
         }
+        self.requeue_forwarded();
     }
 
     /// Processes commands, gateway queries and timers. Returns whether there was any work.
@@ -145,19 +150,46 @@ impl Server {
         let mut has_work = !self.pending_tokens.is_empty();
         while let Ok(command) = self.commands.try_recv() {
             has_work = true;
-            match command {
-                Command::Update(changes, model) => {
-                    changes.iter().for_each(|change| self.listeners.apply(change));
-                    self.zones.follow(changes, *model);
-                }
-                Command::Stop => self.is_running = false,
-            }
+            self.run_command(command, now);
         }
-        for _ in 0..POLL_BUDGET {
+        has_work |= self.read_gateways(now);
+        self.run_timers(now);
+        if !self.listeners.is_behind()
+            && let Some(_waiter) = self.listen_waiter.take()
+        {
+            self.listeners.remove_unclaimed();
+        }
+        has_work
+    }
+
+    fn run_command(&mut self, command: Command, now: Duration) {
+        match command {
+            Command::Update(changes, model) => {
+                changes.iter().for_each(|change| self.listeners.apply(change));
+                self.zones.follow(changes, *model);
+            }
+            Command::Listen(waiter) => self.listen_waiter = Some(waiter),
+            Command::Pause(_waiter) => {
+                _ = self.listeners.set_paused(true);
+                while self.read_gateways(now) {}
+            }
+            Command::Resume => {
+                // Polling is edge-triggered, so it does not report the queries that arrived during the pause.
+                let kinds = [SocketKind::Datagrams, SocketKind::Listener];
+                let numbers = self.listeners.set_paused(false);
+                self.pending_tokens.extend(numbers.flat_map(|id| kinds.map(|kind| kind.token(id))));
+            }
+            Command::Stop => self.is_running = false,
+        }
+    }
+
+    /// Processes queries that the host stack has passed on. Returns whether there were any.
+    fn read_gateways(&mut self, now: Duration) -> bool {
+        let count = self.dns_channel.questions.slots().min(POLL_BUDGET);
+        for _ in 0..count {
             let Ok(GatewayMessage { visitor, message }) = self.dns_channel.questions.pop() else {
                 break;
             };
-            has_work = true;
             if let Some(segment) = self.zones.segment(visitor.host) {
                 let client = ClientKey::Address(segment, visitor.client.ip());
                 let scope = self.listeners.gateway_scope(&self.zones, segment, visitor.client.ip());
@@ -165,8 +197,19 @@ impl Server {
             }
         }
         self.dns_channel.answers.ring();
-        self.run_timers(now);
-        has_work
+        count > 0
+    }
+
+    /// Returns the queries that wait for an upstream to their sockets, where the next process finds them.
+    fn requeue_forwarded(&self) {
+        for PendingRequest { request, recipient } in self.forwarder.waiters() {
+            if let Recipient::Datagram(container, client) = *recipient
+                && let Some(listener) = self.listeners.find(container)
+                && let Some(query) = request.encode()
+            {
+                listener.sockets.requeue(&query, client);
+            }
+        }
     }
 
     fn run_timers(&mut self, now: Duration) {
@@ -196,7 +239,9 @@ impl Server {
         if token == WAKER {
             return;
         }
+        let is_paused = |id| self.listeners.find(id).is_some_and(|listener| listener.is_paused);
         let has_more = match SocketKind::from_token(token) {
+            (SocketKind::Datagrams | SocketKind::Listener, id) if is_paused(id) => false,
             (SocketKind::Datagrams, container) => self.read_datagrams(container, now),
             (SocketKind::Listener, container) => self.accept(container, now),
             (SocketKind::Connection, connection) => self.read_connection(connection, now),

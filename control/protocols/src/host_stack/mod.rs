@@ -285,6 +285,13 @@ impl Host {
         self.send_command(Command::Schedule(policy, channel().0));
     }
 
+    /// Waits until the thread has processed the packets that workers have punted so far. The thread must not be paused.
+    pub fn drain(&self) {
+        let (sender, done) = channel();
+        self.send_command(Command::Drain(sender));
+        let _ = done.recv();
+    }
+
     /// Pauses the thread and releases its packet memory for another process. Commands wait until it
     /// resumes.
     pub fn rest(&self, ledger: &Arc<Ledger>) {

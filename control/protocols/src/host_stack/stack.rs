@@ -36,6 +36,8 @@ pub(super) enum Command {
     Watch(PortId, HealthWatch),
     /// Set the thread's scheduling policy, and reply with the previous one.
     Schedule(Scheduling, Sender<Scheduling>),
+    /// Process all punted packets, and then drop this sender.
+    Drain(Sender<()>),
     /// Release packet memory for another process, confirm, and block until resumed or stopped.
     Pause(Arc<Ledger>, Sender<()>, Receiver<Reclaim>),
     /// Reclaim the frames that another process has released.
@@ -113,17 +115,24 @@ impl Stack {
         for network in self.networks.values_mut() {
             has_work |= network.run_timers(&mut self.output, now);
         }
+        has_work |= self.send_dns_responses(now);
+        if let Some(dns_channel) = &mut self.output.dns_channel {
+            dns_channel.questions.ring();
+        }
+        self.output.pool.collect();
+        has_work | self.outbox.send(&mut self.output)
+    }
+
+    /// Returns whether there were any.
+    fn send_dns_responses(&mut self, now: Nanos) -> bool {
+        let mut has_work = false;
         while let Some(response) = self.output.next_response() {
             has_work = true;
             if let Some(network) = self.networks.get_mut(&response.visitor.host) {
                 network.send_response(response, &mut self.output, now);
             }
         }
-        if let Some(dns_channel) = &mut self.output.dns_channel {
-            dns_channel.questions.ring();
-        }
-        self.output.pool.collect();
-        has_work | self.outbox.send(&mut self.output)
+        has_work
     }
 
     fn wake_worker(&mut self, worker: &Bell) {
@@ -184,8 +193,10 @@ impl Stack {
                     }
                 }
                 Command::Schedule(policy, policy_sender) => _ = policy_sender.send(policy.begin()),
+                Command::Drain(_waiter) => self.take_all_punted(now),
                 Command::Pause(ledger, paused_sender, resume_receiver) => {
                     self.take_all_punted(now);
+                    self.send_dns_responses(now);
                     self.outbox.send(&mut self.output);
                     self.output.pool.leave(&ledger);
                     let _ = paused_sender.send(());

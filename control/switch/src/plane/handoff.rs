@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
+use base::descriptor_store::StoreHandoff;
 use base::descriptors::{FdIndex, FdList};
 use dataplane::engine::QueueHandoff;
 use dataplane::ids::PortId;
@@ -41,6 +42,9 @@ pub struct PlaneHandoff {
     /// Sockets at published ports of this host.
     #[serde(rename = "doors")]
     reserved_sockets: Vec<(Reservation, FdIndex)>,
+    /// The contents of the descriptor store, which has the DNS sockets. First in version 0.4.0.
+    #[serde(default)]
+    pub(super) store: StoreHandoff,
     /// One warning for each piece of state that cannot be taken over.
     #[serde(skip)]
     pub(super) warnings: Vec<String>,
@@ -63,7 +67,7 @@ pub(super) struct PortHandoff {
     /// Whether the second half of each queue's sockets is for ESP.
     #[serde(rename = "is_sealed")]
     pub(super) has_esp: bool,
-    /// Each worker's queue; empty if the queues cannot be handed over.
+    /// The queue of each worker that receives from the device; empty if the queues cannot be handed over.
     pub(super) queues: Vec<Queue<FdIndex>>,
     /// The queues of an AF_XDP port, where a worker may have several sockets. Commit 147231e reads
     /// one socket per worker from `queues`; it ignores this field and reopens the port.
@@ -159,6 +163,7 @@ impl Plane {
             ports: open_ports.collect(),
             packets: Some(self.resources.memory_handoff(files)?),
             reserved_sockets: sockets.into_iter().map(|(key, fd)| (key, files.add(fd))).collect(),
+            store: self.resources.store.export(files)?,
             warnings: Vec::new(),
         })
     }

@@ -21,12 +21,14 @@ impl Plane {
         self.inherited.iter().flat_map(InheritedState::warnings).collect()
     }
 
-    /// Pauses the workers and the host stack after draining their pending packets, and releases
+    /// Pauses the workers, the host stack and DNS after draining their pending packets, and releases
     /// packet memory for another process.
     pub fn rest(&self) -> Result<(), WorkerError> {
         let ledger = &self.resources.ledger;
         self.workers.drain()?;
-        // Pause the host stack between two drains of the workers, because it may still reply to the last packets that it received.
+        // Pause DNS and the host stack between two drains of the workers, because they may still reply to the last packets.
+        self.host_stack.drain();
+        self.dns.pause();
         self.host_stack.rest(ledger);
         self.workers.drain()?;
         self.workers().iter().try_for_each(|worker| worker.leave(ledger))
@@ -65,12 +67,14 @@ impl Plane {
             .iter()
             .try_for_each(|worker| worker.resume(ledger, &kernel_frames, reclaim))?;
         self.host_stack.resume(reclaim);
+        self.dns.resume();
         Ok(())
     }
 
     /// Completes a hot restart after the old process has exited, and returns the state inherited from it. `None` outside a hot restart.
     pub(super) fn finish_takeover(&mut self) -> Result<Option<InheritedState>, WorkerError> {
         let Some(inherited) = self.inherited.take() else { return Ok(None) };
+        self.resources.store.finish_takeover();
         inherited.reclaim_frames(self.workers(), &self.host_stack, &self.resources.ledger)?;
         let (connections, datapath) = self.conntrack_parts();
         connections.finish_takeover(&datapath);

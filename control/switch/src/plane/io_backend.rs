@@ -28,7 +28,7 @@ use dataplane::worker::Handle;
 use pipelines::switch::Switch;
 
 pub(super) use error::IoBackendError;
-pub(super) use inherit::take_over;
+pub(super) use inherit::{adopt_stored, take_over};
 pub(super) use predict::predict;
 pub(super) use state::BackendReason;
 pub use state::IoBackend;

@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `start`, `workers`, `packets`, `mac_table` | memory and threads |
+//! | `start`, `workers`, `attach_batch`, `packets`, `mac_table` | memory and threads |
 //! | `ports`, `port`, `port_error`, `port_spec`, `derive_spec`, `mirror` | the ports with a device, and the desired state of each |
 //! | `tap`, `veth`, `engine_device`, `host_device` | one type for each kind of device |
 //! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
@@ -21,6 +21,7 @@
 //! removed at the next start at the latest. A removed port's queues are closed here and not by the
 //! worker: the kernel waits 7 to 19 ms for a grace period with each, which would stall other ports.
 
+mod attach_batch;
 mod bindings;
 mod carrier;
 pub(crate) mod connections;

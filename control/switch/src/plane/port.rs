@@ -4,12 +4,14 @@ mod device_check;
 mod lifecycle;
 mod limits;
 mod queues;
+mod stored;
 mod underlay;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::descriptor_store::Key;
 use dataplane::ids::PortId;
 use dataplane::port::memory::FarEnd;
 use dataplane::port::tap::device as tap_device;
@@ -50,6 +52,8 @@ pub struct Port {
     closed_stats: Option<XskStats>,
     /// For an underlay: describes a peer that AF_XDP cannot reach, and why.
     xdp_unreachable_peer: Option<String>,
+    /// The key of the port's queues, while they are in the descriptor store.
+    store_key: Option<Key>,
 }
 
 /// The model object that a port belongs to.
@@ -145,6 +149,7 @@ impl Port {
             spec,
             closed_stats: None,
             xdp_unreachable_peer: None,
+            store_key: None,
             offload: PortOffload::default(),
         }
     }

@@ -10,6 +10,7 @@ use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
 use netdev::netlink::monitor::LinkEvents;
 
+use super::attach_batch::attach_all;
 use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
 use super::io_backend::IoBackend;
 use super::port::{Owner, Port, UnderlayPort};
@@ -54,6 +55,19 @@ impl Ports {
         let location = spec.location();
         self.orphan_devices.retain(|orphan| Some(orphan) != location.as_ref());
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
+    }
+
+    /// Makes [`Ports::attach`] leave the queues that it adopts from the descriptor store to [`Ports::finish_batch`].
+    pub(crate) fn begin_batch(plane: &Plane) {
+        plane.workers.batch.replace(Some(Vec::new()));
+    }
+
+    /// Gives the workers the queues of the batch, and closes the ports that they refuse.
+    pub(crate) fn finish_batch(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        let errors = attach_all(plane.workers(), plane.workers.batch.take().unwrap_or_default());
+        errors.into_iter().try_for_each(|(id, error)| {
+            self.ports.get_mut(&id).map_or(Ok(()), |port| port.close_on_error(plane, Err(error)))
+        })
     }
 
     /// Adds an uplink's port: opens the parent device and gives every worker a queue. If the device
@@ -128,8 +142,18 @@ impl Ports {
 
     /// Raises the carrier of these endpoints' devices.
     pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
-        let ports: Vec<_> = ports.iter().filter_map(|port| self.ports.get(port)).collect();
+        // A device whose queues come from the descriptor store has kept its carrier, and its neighbour requests have waited.
+        let ports = ports.iter().filter_map(|port| self.ports.get(port));
+        let ports: Vec<_> = ports.filter(|port| !port.is_stored()).collect();
         carrier::raise_carriers(&plane.resources, &ports);
+    }
+
+    /// Adds the queues that were opened or changed since the last call to systemd's descriptor store.
+    pub(crate) fn store_queues(&mut self, plane: &Plane) {
+        // Until a hot restart is complete, a device may still have the old process's configuration.
+        if !plane.is_heir() && plane.resources.store.is_persistent() {
+            self.ports.values_mut().for_each(|port| port.store_queues(plane));
+        }
     }
 
     /// Updates an endpoint that keeps its port and device.
@@ -223,6 +247,7 @@ impl Ports {
         self.orphan_devices.retain(|location| super::device::remove_device(location).is_err());
         let events = plane.resources.poll_links();
         self.ports.values_mut().try_for_each(|port| port.reconcile(plane, &events))?;
+        self.store_queues(plane);
         Ok(events.host_netns)
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use base::descriptor_store::{DescriptorStore, Kind};
 use dataplane::memory::Ledger;
 use dataplane::port::af_xdp::{self, Umem};
 use netdev::netlink::{self, LinkEvents, Monitor, Netlink};
@@ -27,6 +28,7 @@ pub struct PortResources {
     pub(super) ledger: Arc<Ledger>,
     pub(super) fill_budget: Budget,
     pub(super) xsk_bindings: Bindings,
+    pub(super) store: DescriptorStore,
     netns: OnceCell<Netns>,
     netlink: OnceCell<RefCell<Netlink>>,
     pub(super) umem: OnceCell<Umem>,
@@ -75,6 +77,7 @@ impl PortResources {
         umem: Option<Umem>,
         workers: usize,
         offload: config::Offload,
+        store: DescriptorStore,
     ) -> Self {
         let offload = OffloadPrograms::new(name, offload);
         let (xsk_bindings, netns, netlink, pins, private_monitor, host_monitor) =
@@ -85,6 +88,7 @@ impl PortResources {
             ledger,
             fill_budget,
             xsk_bindings,
+            store,
             netns,
             netlink,
             umem,
@@ -156,9 +160,11 @@ impl PortResources {
         PortLinkEvents { private_netns, host_netns, other_netns: LinkEvents::OfAny }
     }
 
-    /// Removes the pins and devices that previous runs left and that are no longer configured. Call
+    /// Removes the descriptors, pins and devices that previous runs left and that are no longer configured. Call
     /// it at startup, after all ports have been opened.
     pub fn sweep(&mut self) -> Result<(), PortResourcesError> {
+        self.store.remove_unclaimed(Kind::Port);
+        self.store.remove_unclaimed(Kind::Underlay);
         self.offload.adopt();
         if self.offload.loaded().is_none() {
             vxlan::remove(self);
@@ -172,8 +178,9 @@ impl PortResources {
         Ok(())
     }
 
-    /// Removes the namespace, the pins and the offload programs. Call it when no port is left.
+    /// Removes the namespace, the pins, the stored descriptors and the offload programs. Call it when no port is left.
     pub fn remove(&mut self) -> Result<(), PortResourcesError> {
+        self.store.close();
         (self.umem, self.private_monitor) = Default::default();
         if let Some(pins) = self.pins.take() {
             pins.close()?;

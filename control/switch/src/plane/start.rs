@@ -1,8 +1,10 @@
 //! Starts the data plane: allocates or inherits its memory, and starts its threads.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::descriptor_store::DescriptorStore;
 use base::descriptors::FdList;
 use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
 use dataplane::publish::Publication;
@@ -63,6 +65,12 @@ impl Plane {
         seed: [u64; 2],
         mut handoff: Option<(PlaneHandoff, &mut FdList)>,
     ) -> Result<Self, PlaneError> {
+        let store = match &mut handoff {
+            Some((handoff, files)) => {
+                DescriptorStore::take_over(mem::take(&mut handoff.store), files)
+            }
+            None => DescriptorStore::open(),
+        };
         let worker_count = settings.cores.len();
         let pool_count = u16::try_from(worker_count + 1).unwrap_or(u16::MAX);
         let mut fdb = mac_table::allocate(settings.memory / FDB_DIVISOR, seed)?;
@@ -73,7 +81,8 @@ impl Plane {
         let PacketMemory { mut pools, ledger, umem } =
             memory.map_or_else(|| PacketMemory::create(geometry), Ok)?;
         let netns = settings.netns.clone();
-        let resources = PortResources::new(netns, ledger, umem, worker_count, settings.offload);
+        let resources =
+            PortResources::new(netns, ledger, umem, worker_count, settings.offload, store.clone());
         if handoff.is_none() {
             resources.offload().adopt();
         }
@@ -104,7 +113,8 @@ impl Plane {
             let policy = Policy { core, linger: settings.linger };
             workers.spawn(slot, state, &tables, pool, rings, policy)?;
         }
-        let (dns, dns_channel) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
+        let (dns, dns_channel) =
+            DnsServer::start_with_store(wiring.bell(), store).map_err(PlaneError::Host)?;
         let host_stack =
             Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), time_origin);
         let plane = Self {

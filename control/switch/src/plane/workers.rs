@@ -1,5 +1,6 @@
 //! The worker threads, their clock and their statistics.
 
+use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -20,12 +21,16 @@ use pipelines::tables::{Tables, conntrack};
 use protocols::host_stack::Wiring;
 use rtrb::{Producer, RingBuffer};
 
+use super::attach_batch::Attachment;
 use super::error::QUIESCE_TIMEOUT;
 use super::{CountersByWorker, PlaneError};
 
 /// Messages that may be queued from one worker to another.
 const HANDOFF_RING_CAPACITY: usize = BATCH;
 const MAX_DRAIN_ROUNDS: usize = 67;
+/// The limit on the threads that close the queues at the end, and the fewest descriptors that are worth one.
+const MAX_CLOSING_THREADS: usize = 32;
+const MIN_CLOSES_PER_THREAD: usize = 4;
 
 pub(super) struct Workers {
     pub handles: Vec<Handle<Switch>>,
@@ -35,13 +40,23 @@ pub(super) struct Workers {
     pub duplicate_logs: Vec<Arc<DuplicateLog>>,
     /// The zero of the workers' clock, which may be inherited from a previous process.
     pub origin: Instant,
+    /// The queues that wait to be attached together; `None` if each port is attached at once.
+    pub batch: RefCell<Option<Vec<Attachment>>>,
     are_held: bool,
 }
 
 impl Workers {
     pub(super) fn new(origin: Instant) -> Self {
         let (handles, learn_counters, balance_counters, duplicate_logs) = Default::default();
-        Self { handles, learn_counters, balance_counters, duplicate_logs, origin, are_held: false }
+        Self {
+            handles,
+            learn_counters,
+            balance_counters,
+            duplicate_logs,
+            origin,
+            batch: RefCell::default(),
+            are_held: false,
+        }
     }
 
     /// Starts one more worker thread, and confines it with seccomp.
@@ -137,6 +152,27 @@ impl Workers {
     ) -> Result<Vec<Scheduling>, WorkerError> {
         let pairs = self.handles.iter().zip(policies);
         pairs.map(|(worker, policy)| worker.ask(move |_| policy.begin())).collect()
+    }
+}
+
+impl Drop for Workers {
+    /// Stops the workers, and closes their queues on several threads. The last close of a packet socket waits for an RCU grace period, and
+    /// concurrent waits share one.
+    fn drop(&mut self) {
+        let duplicate_queues =
+            |worker: &Handle<Switch>| worker.ask(|worker| worker.engine().bequests()).ok()?.ok();
+        let queues = self.handles.iter().filter_map(duplicate_queues).flatten();
+        let mut files: Vec<OwnedFd> = queues.flat_map(|queue| queue.files).collect();
+        self.handles.clear();
+        let share = files.len().div_ceil(MAX_CLOSING_THREADS).max(MIN_CLOSES_PER_THREAD);
+        std::thread::scope(|scope| {
+            while files.len() > share {
+                let part = files.split_off(files.len() - share);
+                // If the thread cannot be spawned, its part is closed here.
+                _ = std::thread::Builder::new().spawn_scoped(scope, move || drop(part));
+            }
+            drop(files);
+        });
     }
 }
 

@@ -113,6 +113,11 @@ pub fn open_filtered(
     Ok(sockets)
 }
 
+/// The index of the device that a packet socket is bound to; `None` if that device has been deleted or moved to another namespace.
+pub fn device_index(socket: BorrowedFd<'_>) -> Option<u32> {
+    u32::try_from(system::bound_ifindex(socket).ok()?).ok().filter(|index| *index > 0)
+}
+
 impl Socket {
     /// Adopts a socket that another process has [opened](open) with the same frame filter.
     pub fn taken_over(fd: OwnedFd, frame_filter: Frames) -> Self {
@@ -126,7 +131,7 @@ impl Socket {
 
     /// Whether the device still exists in this namespace, up or down.
     pub fn is_there(&self) -> bool {
-        system::bound_ifindex(self).is_ok_and(|index| index > 0)
+        device_index(self.as_fd()).is_some()
     }
 }
 

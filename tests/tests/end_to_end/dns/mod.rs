@@ -4,6 +4,7 @@ mod connections;
 mod host_server;
 mod port_53;
 mod resolv_conf;
+mod upgrade;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
@@ -12,7 +13,8 @@ use protocols::dns::framed;
 use tests::prelude::*;
 
 const QUERY_NAME: &str = "git.corp.test.";
-const EMBEDDED_DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+pub(super) const EMBEDDED_DNS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// Longer than heddle's timeout for upstreams.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,7 +47,7 @@ fn dns_response(query: &[u8], result: DnsResult) -> Vec<u8> {
     response.to_vec().unwrap()
 }
 
-fn first_address(response: &[u8]) -> Option<String> {
+pub(super) fn first_address(response: &[u8]) -> Option<String> {
     Message::from_vec(response).unwrap().answers.first().map(|record| record.data.to_string())
 }
 

@@ -20,7 +20,7 @@ use super::stack::DeviceStack;
 use super::xdp_backend::receiving_stack;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
-    frames_to_receive, offload_filter, share_out,
+    frames_to_receive, has_zero_copy, offload_filter, share_out,
 };
 use crate::plane::frame_match::{FrameMatch, Tunnels};
 use crate::plane::handoff::Queue;
@@ -46,6 +46,22 @@ pub(in crate::plane) fn take_over(
     let queues =
         restore_queues(request, inherited.queues.into_iter().map(|old| old.files), has_esp);
     Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, reason)))
+}
+
+/// Adopts packet or UDP sockets from the descriptor store, in the order of their workers. `None` unless [`open`](super::open) would open
+/// the same ones.
+pub(in crate::plane) fn adopt_stored(
+    request: &OpenRequest<'_>,
+    mut files: Vec<OwnedFd>,
+    has_esp: bool,
+) -> Option<OpenedBackend> {
+    let choice = choose(&request.frame_match, request.link, || has_zero_copy(request));
+    let Ok((BackendKind::Sockets, why)) = choice else { return None };
+    let files_per_receiver = files.len() / request.receiver_count();
+    let receivers =
+        (0..request.receiver_count()).map_while(|_| take_front(&mut files, files_per_receiver));
+    let queues = restore_queues(request, receivers, has_esp).filter(|_| files.is_empty())?;
+    Some(OpenedBackend::from_sockets(request, queues, has_esp, why))
 }
 
 /// Adopts AF_XDP sockets. Their queue numbers follow from the devices' queue counts, so these must

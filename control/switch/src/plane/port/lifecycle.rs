@@ -27,10 +27,14 @@ impl Port {
             Device::Waiting { left, .. } => left.take().is_some(),
             _ => false,
         };
-        let queues = PortQueues::new(plane, self);
         let result = match &plane.inherited {
-            Some(inherited) if self.spec != PortSpec::Memory => inherited.adopt(&self.spec, queues),
-            _ => self.spec.open(queues),
+            Some(inherited) if self.spec != PortSpec::Memory => {
+                inherited.adopt(&self.spec, PortQueues::new(plane, self))
+            }
+            _ => match self.adopt_stored_queues(plane) {
+                Some(device) => Ok(device),
+                None => self.spec.open(PortQueues::new(plane, self)),
+            },
         };
         self.device = match result {
             Ok(device) => {
@@ -44,6 +48,9 @@ impl Port {
                 error.into_waiting(self.spec.netns())
             }
         };
+        if plane.is_heir() {
+            self.claim_inherited_queues(plane);
+        }
         if had_program && let Ok(pins) = plane.resources.pins() {
             // Clean up unused BPF pins: the port may now have another device, or a backend without XDP.
             log_detach_error(self.name(), pins.sweep());
@@ -82,6 +89,10 @@ impl Port {
         }
         if self.spec == spec {
             return Ok(());
+        }
+        // The key of any other device's queues covers its whole spec.
+        if self.spec.host_device().is_none() {
+            self.unstore_queues(plane);
         }
         let old_spec = std::mem::replace(&mut self.spec, spec);
         if let (PortSpec::Engine(old), PortSpec::Engine(new)) = (&old_spec, &self.spec)
@@ -194,6 +205,7 @@ impl Port {
         plane: &Plane,
         reason: &str,
     ) -> Result<(), WorkerError> {
+        self.unstore_queues(plane);
         plane.workers.detach(self.id())?;
         match std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None)) {
             Device::Driven { drive, .. } => self.stop_backend(plane, drive),
@@ -206,7 +218,7 @@ impl Port {
     }
 
     /// Closes the port if a worker has refused a queue. Reconciliation reopens it.
-    pub(super) fn close_on_error(
+    pub(in crate::plane) fn close_on_error(
         &mut self,
         plane: &Plane,
         result: Result<(), WorkerError>,

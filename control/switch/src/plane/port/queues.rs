@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use dataplane::engine::Placement;
-use dataplane::worker::WorkerError;
+use dataplane::worker::{Handle, WorkerError};
 use netdev::netlink::Link;
 use netdev::netns::Netns;
 use netdev::xdp::InheritedPins;
+use pipelines::switch::Switch;
 
 use super::Port;
+use crate::plane::attach_batch::{Attachment, attach_all};
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use crate::plane::port_error::PortError;
@@ -48,33 +50,45 @@ impl<'a> PortQueues<'a> {
     }
 
     /// Attaches the port to every worker, with its rate limits and mirror. Each placement gives the worker a queue, or names another worker
-    /// to hand packets to. After an error, the remaining queues are closed.
+    /// to hand packets to. After an error, some workers may have their queue.
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
-        let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
-        let result = placements.by_ref().try_for_each(|((placement, worker), counters)| {
-            let placement = match placement {
-                Placement::Here(queue) => {
-                    match port.limits.limiter(plane, worker.id(), port.id()) {
-                        Ok(Some(limiter)) => Placement::Here(limiter(queue)),
-                        Ok(None) => Placement::Here(queue),
-                        Err(error) => {
-                            worker.close(queue);
-                            return Err(error);
-                        }
-                    }
+        let mut result = Ok(());
+        let mut attachments = Vec::new();
+        for (worker, placement) in placements.into_iter().enumerate() {
+            let counters = Arc::clone(&port.counters[worker]);
+            match self.with_limiter(placement, &plane.workers()[worker]) {
+                Ok(placement) => {
+                    attachments.push(Attachment { worker, port: port.id(), placement, counters })
                 }
-                remote => remote,
-            };
-            worker.attach(port.id(), placement, Arc::clone(counters))
-        });
-        for ((placement, worker), _) in placements {
-            if let Placement::Here(queue) = placement {
-                worker.close(queue);
+                Err(error) => result = Err(error),
             }
         }
-        result?;
+        // No later step of adopting an endpoint's stored queues needs them to be attached.
+        let can_wait = result.is_ok() && port.is_stored() && port.spec.host_device().is_none();
+        if let Some(batch) = plane.workers.batch.borrow_mut().as_mut().filter(|_| can_wait) {
+            batch.append(&mut attachments);
+            return Ok(());
+        }
+        attach_all(plane.workers(), attachments).into_values().next().map_or(result, Err)?;
         if port.mirror.is_some() { mirror::install_mirror(plane, port) } else { Ok(()) }
+    }
+
+    /// Wraps a worker's queue in a rate limiter, if the port has limits. An error closes the queue.
+    fn with_limiter(
+        self,
+        placement: Placement,
+        worker: &Handle<Switch>,
+    ) -> Result<Placement, WorkerError> {
+        let Placement::Here(queue) = placement else { return Ok(placement) };
+        match self.port.limits.limiter(self.plane, worker.id(), self.port.id()) {
+            Ok(Some(limiter)) => Ok(Placement::Here(limiter(queue))),
+            Ok(None) => Ok(Placement::Here(queue)),
+            Err(error) => {
+                worker.close(queue);
+                Err(error)
+            }
+        }
     }
 
     /// Wraps the attached queues in rate limiters, without losing the packets in them.

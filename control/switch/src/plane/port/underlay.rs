@@ -110,6 +110,7 @@ impl<'a> UnderlayPort<'a> {
             }
         };
         *esp = EspSockets::Open;
+        self.port.unstore_queues(self.plane);
         let extend_result = queues.zip(workers).zip(&self.port.counters).try_for_each(
             |((esp, worker), counters)| {
                 worker.extend(id, Arc::clone(counters), |vxlan| Box::new(udp::both([vxlan, esp])))
@@ -179,6 +180,7 @@ impl<'a> UnderlayPort<'a> {
         };
         let Device::Driven { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
         let old_backend = std::mem::replace(active_backend, backend);
+        port.unstore_queues(plane);
         // Stop the old backend first, so that its queues receive no more packets while they are drained.
         port.stop_backend(plane, old_backend);
         let attach_result = PortQueues::new(plane, port).attach(placements);

@@ -1,0 +1,185 @@
+//! heddle's sockets outlive it in the service manager's descriptor store, so that packets and DNS queries wait for the next process.
+
+use tests::prelude::*;
+
+use crate::dns::{EMBEDDED_DNS, first_address, query};
+
+/// The UDP socket, the TCP listener, the redirect and the raw socket of one container.
+const DNS_DESCRIPTORS: usize = 4;
+/// Two workers, without offload, so that every packet needs the daemon.
+const HOST_SETTINGS: &str = "workers = [0, 1]\noffload = \"off\"\n";
+const EXITS: [Exit; 2] = [Exit::Killed, Exit::Stopped];
+
+#[test]
+fn packets_and_queries_wait_for_the_next_process() {
+    for kind in [Kind::VethPacket, Kind::Tap, Kind::DevicePacket] {
+        let mut host = Supervised::start(plan(kind));
+        let mut servers = vec![SocketAddr::new(host.testbed.plan().gateway(1, V4), 53)];
+        servers.extend((!kind.is_precreated()).then_some(EMBEDDED_DNS));
+        let expected = Some(host.testbed.address("b", V4).to_string());
+        for exit in EXITS {
+            host.resolve_neighbors();
+            host.testbed.stop(exit);
+            let datagrams = Datagrams::send(&host.testbed.pair("a", "b", V4));
+            let clients = Vec::from_iter(servers.iter().map(|server| {
+                let client = host.testbed.netns("a").connect_udp(*server, TIMEOUT);
+                client.send(&query("b.")).unwrap();
+                client
+            }));
+            host.launch();
+            datagrams.assert_arrival();
+            for client in clients {
+                let mut response = [0; 512];
+                let length = client.recv(&mut response).unwrap();
+                assert_eq!(first_address(&response[..length]), expected, "{kind:?}, {exit:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_peers_packets_wait_for_the_next_process() {
+    // With offload, the underlay has a VXLAN device and a TAP instead of UDP sockets.
+    for offload in ["auto", "off"] {
+        let plan = overlay_pair(V4, "udp").with_host(&format!("offload = \"{offload}\"\n"));
+        let mut testbed = Testbed::start(plan);
+        let supervisor = Supervisor::start(testbed.directory(), "first");
+        let program = supervisor.program(&heddle());
+        testbed.stop(0, Exit::Stopped);
+        testbed.launch_program(0, &program);
+        wait_until("the underlay is stored", || count(&supervisor, "+u") > 0);
+        for exit in EXITS {
+            // Resolves the neighbour, so that the datagrams leave the peer.
+            testbed.wait_for_ping([1, 0]);
+            testbed.stop(0, exit);
+            let datagrams = Datagrams::send(&testbed.pair(1, 0, V4));
+            testbed.launch_program(0, &program);
+            datagrams.assert_arrival();
+        }
+    }
+}
+
+/// The stored sockets have the underlay's UDP port, which their replacements need.
+#[test]
+fn an_underlay_with_other_settings_replaces_its_stored_sockets() {
+    let plan = |settings: &str| overlay_pair(V4, "udp").with_host(settings);
+    let mut testbed = Testbed::start(plan("offload = \"off\"\n"));
+    let supervisor = Supervisor::start(testbed.directory(), "first");
+    let program = supervisor.program(&heddle());
+    for settings in ["workers = [0]\noffload = \"off\"\n", HOST_SETTINGS, "workers = [0, 1]\n"] {
+        testbed.stop(0, Exit::Stopped);
+        testbed.set_plan(plan(settings));
+        testbed.launch_program(0, &program);
+        testbed.wait_for_ping([0, 1]);
+    }
+    let log = testbed.log_of(testbed.host(0));
+    assert!(!log.contains("waiting for its device") && !log.contains("workers forward"), "{log}");
+}
+
+#[test]
+fn a_start_applies_what_has_changed_since_the_sockets_were_stored() {
+    for kind in [Kind::VethPacket, Kind::Tap] {
+        let mut host = Supervised::start(plan(kind).port("gone", "").of(kind));
+        host.testbed.stop(Exit::Killed);
+        host.testbed.remove_container("b");
+        let plan = Plan::pair("mtu = 1400").with_all_ports_as(kind).host("workers = [0]");
+        host.testbed.set_plan(plan);
+        host.launch();
+        assert_eq!(host.testbed.link("a").unwrap().mtu, 1400, "{kind:?}");
+        assert!(host.testbed.link("gone").is_none(), "{kind:?}");
+        host.testbed.wait_for_pings("a", "b");
+        host.wait_for_store();
+    }
+}
+
+#[test]
+fn the_store_follows_an_upgrade_and_is_emptied_by_a_detach() {
+    let mut host = Supervised::start(plan(Kind::VethPacket));
+    let old_names = host.supervisor.names();
+    host.testbed.upgrade(&[]).unwrap();
+    host.testbed.reload(plan(Kind::VethPacket).port("c", ""));
+    host.wait_for_store();
+    host.testbed.reload(plan(Kind::VethPacket));
+    wait_for_eq("the stored descriptors", &old_names, || host.supervisor.names());
+
+    host.resolve_neighbors();
+    host.testbed.stop(Exit::Killed);
+    let datagrams = Datagrams::send(&host.testbed.pair("a", "b", V4));
+    host.launch();
+    datagrams.assert_arrival();
+
+    host.testbed.run("stop --detach");
+    wait_until("the store is empty", || host.supervisor.names().is_empty());
+}
+
+fn plan(kind: Kind) -> Plan {
+    Plan::pair("").with_all_ports_as(kind).host(HOST_SETTINGS)
+}
+
+fn count(supervisor: &Supervisor, prefix: &str) -> usize {
+    supervisor.names().iter().filter(|name| name.starts_with(prefix)).count()
+}
+
+struct Supervised {
+    testbed: Testbed,
+    supervisor: Supervisor,
+}
+
+impl Supervised {
+    fn start(plan: Plan) -> Self {
+        let testbed = Testbed::prepare(plan);
+        let supervisor = Supervisor::start(testbed.directory(), "host");
+        let mut host = Self { testbed, supervisor };
+        host.launch();
+        host.wait_for_store();
+        host
+    }
+
+    fn launch(&mut self) {
+        self.testbed.launch_program(&self.supervisor.program(&heddle()));
+        self.testbed.wait_until_running();
+    }
+
+    /// Makes `a` resolve `b` and the gateway. Otherwise its packets would wait in its own kernel, with or without the store.
+    fn resolve_neighbors(&self) {
+        self.testbed.netns("a").wait_for_ping(self.testbed.address("b", V4));
+        self.testbed.netns("a").wait_for_ping(self.testbed.plan().gateway(1, V4));
+    }
+
+    /// Waits until the store has the queues of every port and the DNS sockets of every container, and nothing else.
+    fn wait_for_store(&self) {
+        let plan = self.testbed.plan();
+        let workers = self.testbed.rows("workers").len();
+        let descriptors_of = |port| match plan.kind(port) {
+            Kind::VethPacket => 1 + DNS_DESCRIPTORS,
+            Kind::Tap => workers + DNS_DESCRIPTORS,
+            _ => workers,
+        };
+        // The host has two TAPs: that of the network, and the shared link.
+        let expected = 2 * workers + plan.ports().map(descriptors_of).sum::<usize>();
+        wait_for_eq("the stored descriptors", &expected, || self.supervisor.names().len());
+    }
+}
+
+/// The receiver of numbered datagrams that have been sent once.
+struct Datagrams(UdpSocket);
+
+impl Datagrams {
+    const COUNT: u8 = 67;
+
+    fn send(pair: &Pair<'_>) -> Self {
+        let server = pair.server.udp_receiver((pair.address, 0), TIMEOUT);
+        let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);
+        (0..Self::COUNT).for_each(|number| _ = client.send(&[number]).unwrap());
+        Self(server)
+    }
+
+    #[track_caller]
+    fn assert_arrival(self) {
+        for expected in 0..Self::COUNT {
+            let mut number = [0];
+            self.0.recv(&mut number).unwrap();
+            assert_eq!(number, [expected]);
+        }
+    }
+}
