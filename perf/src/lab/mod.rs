@@ -31,6 +31,7 @@ pub mod scenario_secure;
 pub mod scenario_services;
 mod small_packets;
 pub mod switch;
+pub(crate) mod systemd;
 pub mod traffic;
 pub mod tunnelled;
 pub mod underlay;

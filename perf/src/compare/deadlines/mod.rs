@@ -15,6 +15,7 @@ mod requests;
 mod rig;
 mod scale;
 mod swarm;
+mod systemd;
 
 use std::time::Duration;
 
@@ -87,9 +88,10 @@ const MEASUREMENTS: &[Measurement] = &[
 /// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
-const SCENARIOS: [Scenario; 3] = [
+const SCENARIOS: [Scenario; 4] = [
     ("docker", 3, docker::time_driver_calls),
     ("swarm", 3, swarm::measure),
+    ("systemd", 1, systemd::measure),
     ("scale", 1, scale::measure),
 ];
 
