@@ -15,7 +15,7 @@ use crate::lab::traffic::Pair;
 /// The time between datagrams, and so the resolution of the arrival times.
 const SEND_INTERVAL: Duration = Duration::from_millis(1);
 /// How long after the last datagram was sent the missing ones count as lost.
-const LOSS_TIMEOUT: Duration = Duration::from_secs(1);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Room for the datagrams that have waited during a pause, which arrive at once.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 const WILDCARD: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
