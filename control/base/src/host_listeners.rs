@@ -17,6 +17,10 @@ const SOCKET_TABLES: [(&str, u8); 4] = [
 ];
 /// The state of a listening TCP socket (`include/net/tcp_states.h`).
 const STATE_LISTEN: &str = "0A";
+/// The states of a TCP socket whose handshake is over and that may still send or receive: `ESTABLISHED`, `FIN_WAIT1`, `FIN_WAIT2` and
+/// `CLOSE_WAIT`.
+const OPEN_STATES: [&str; 4] = ["01", "04", "05", "08"];
+const PORT_RANGE_SYSCTL: &str = "net/ipv4/ip_local_port_range";
 /// The state of a UDP socket that is not connected (`TCP_CLOSE`).
 const STATE_UNCONNECTED: &str = "07";
 
@@ -51,6 +55,16 @@ impl Listener {
     }
 }
 
+/// An open TCP connection. IPv4-mapped addresses are given as IPv4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TcpConnection {
+    /// The end that opened the connection.
+    pub client: SocketAddr,
+    /// The end that accepted it.
+    pub server: SocketAddr,
+}
+
 /// A row of a socket table in `/proc/net`: the socket, and whether it is listening.
 type SocketRow = (Listener, bool);
 
@@ -64,6 +78,25 @@ pub fn udp_listeners() -> Vec<Listener> {
     let udp_tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
     let rows = udp_tables.flat_map(read_table);
     rows.filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
+}
+
+/// The open TCP connections in the calling thread's network namespace. The local end is the server if its port has a listener, and
+/// otherwise the client if its port is ephemeral. Connections with neither are left out, since the kernel does not report their direction.
+pub fn tcp_connections() -> Vec<TcpConnection> {
+    let text = ["tcp", "tcp6"].map(read_text).concat();
+    let listeners = text.lines().filter_map(|line| parse_row(line, protocol::TCP));
+    let listeners = listeners.filter(|(_, is_listening)| *is_listening);
+    let server_ports: BTreeSet<_> = listeners.map(|(socket, _)| socket.address.port()).collect();
+    let range = read_port_range();
+    let bounds: Vec<u16> = range.split_whitespace().filter_map(|port| port.parse().ok()).collect();
+    let is_ephemeral = |port| matches!(bounds[..], [first, last] if (first..=last).contains(&port));
+    let to_connection = |[local, remote]: [SocketAddr; 2]| {
+        if server_ports.contains(&local.port()) {
+            return Some(TcpConnection { client: remote, server: local });
+        }
+        is_ephemeral(local.port()).then_some(TcpConnection { client: local, server: remote })
+    };
+    text.lines().filter_map(parse_open_ends).filter_map(to_connection).collect()
 }
 
 /// The protocol and local port of every socket.
@@ -83,8 +116,7 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
 
 /// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
-    const PORT_RANGE_SYSCTL: &str = "net/ipv4/ip_local_port_range";
-    let range = fs::read_to_string(format!("/proc/sys/{PORT_RANGE_SYSCTL}")).unwrap_or_default();
+    let range = read_port_range();
     let (range, first) = (range.trim(), *ports.start());
     let range_end = range.split_whitespace().nth(1).and_then(|end| end.parse::<u16>().ok());
     if range_end.is_some_and(|end| end >= first) {
@@ -101,15 +133,33 @@ fn socket_rows() -> impl Iterator<Item = SocketRow> {
 }
 
 fn read_table((table, protocol): (&str, u8)) -> Vec<SocketRow> {
-    let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
-    text.lines().filter_map(|line| parse_row(line, protocol)).collect()
+    read_text(table).lines().filter_map(|line| parse_row(line, protocol)).collect()
+}
+
+fn read_text(table: &str) -> String {
+    fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default()
+}
+
+fn read_port_range() -> String {
+    fs::read_to_string(format!("/proc/sys/{PORT_RANGE_SYSCTL}")).unwrap_or_default()
+}
+
+/// The local and the remote end in the row of an open TCP connection.
+fn parse_open_ends(line: &str) -> Option<[SocketAddr; 2]> {
+    let mut columns = line.split_ascii_whitespace().skip(1);
+    let ends = [parse_socket(columns.next()?)?, parse_socket(columns.next()?)?];
+    OPEN_STATES.contains(&columns.next()?).then_some(ends)
+}
+
+fn parse_socket(column: &str) -> Option<SocketAddr> {
+    let (address, port) = column.rsplit_once(':')?;
+    Some(SocketAddr::new(parse_address(address)?, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Parses a row such as `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
 fn parse_row(line: &str, protocol: u8) -> Option<SocketRow> {
     let mut columns = line.split_ascii_whitespace();
-    let (address, port) = columns.nth(1)?.rsplit_once(':')?;
-    let address = SocketAddr::new(parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
+    let address = parse_socket(columns.nth(1)?)?;
     let listening_state = if protocol == protocol::TCP { STATE_LISTEN } else { STATE_UNCONNECTED };
     let is_listening = columns.nth(1)? == listening_state;
     Some((Listener { protocol, address, inode: columns.nth(5)?.parse().ok()? }, is_listening))

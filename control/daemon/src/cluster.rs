@@ -11,6 +11,7 @@
 //! they affect. A dead host's records are kept, and take effect again when it returns.
 
 pub(crate) mod allocations;
+mod awaited;
 pub(crate) mod catalog;
 mod convergence;
 mod data_paths;
@@ -52,6 +53,7 @@ use crate::Error;
 use crate::reconcile::records::TASK_TABLE;
 use crate::reconcile::{ClusterHooks, LocalState, ObjectMap};
 use allocations::AllocationRequests;
+use awaited::AwaitedRecords;
 use endpoints::{Topology, cluster_remotes};
 use hosts::GraceReason;
 use local_records::PublishedRecords;
@@ -69,26 +71,37 @@ pub(crate) struct ClusterSync {
     services: RemoteServices,
     allocations: AllocationRequests,
     record_cache: RecordCache,
+    awaited: AwaitedRecords,
     /// When each idle cluster network lost its last local endpoint or service.
     idle_networks: BTreeMap<String, Instant>,
 }
 
 impl ClusterSync {
     /// Starts the cluster thread. Until the managers send a cluster view, it uses the view `inherited` in a hot restart, or else the stored
-    /// one.
+    /// one. With `defers_gossip`, the old process still has the gossip port.
     pub(crate) fn start(
         identity: Identity,
         host: &Host,
         inherited: Option<View>,
+        defers_gossip: bool,
     ) -> Result<Self, Error> {
         let fingerprint = identity.fingerprint();
-        let (thread, events, stored) = Thread::start(identity, host.state.clone())?;
+        let start = if defers_gossip { Thread::start_without_gossip } else { Thread::start };
+        let (thread, events, stored) = start(identity, host.state.clone())?;
         let view = stored.map(|stored| inherited.unwrap_or(stored)).unwrap_or_default();
         let topology =
             Topology { applied_peers: peer_specs(&view, fingerprint), ..Topology::default() };
         let (state, events) = (ClusterState::new(thread, view), Some(events));
-        let (services, allocations, record_cache, idle_networks) = Default::default();
-        Ok(Self { state, events, topology, services, allocations, record_cache, idle_networks })
+        Ok(Self {
+            state,
+            events,
+            topology,
+            services: RemoteServices::default(),
+            allocations: AllocationRequests::default(),
+            record_cache: RecordCache::default(),
+            awaited: AwaitedRecords::default(),
+            idle_networks: BTreeMap::new(),
+        })
     }
 
     pub(crate) fn shared(&self) -> &SharedState {
@@ -153,6 +166,7 @@ impl ClusterSync {
                         self.end_grace(local, host, GraceReason::Unconfirmed);
                     }
                     self.store_records(host, records, &awaited);
+                    self.awaited.on_records(host, &awaited);
                     flow_guards.push(hold);
                 }
                 ClusterEvent::Liveness(host, liveness) => {
@@ -318,6 +332,7 @@ impl ClusterSync {
             self.services.retry_excluded();
             self.apply_pending(local);
         }
+        self.awaited.update(local, &self.state, Instant::now());
     }
 
     fn apply_pending(&mut self, local: &mut LocalState) {

@@ -109,6 +109,11 @@ impl Daemon {
         self.local.keys.report_usage(self.switch());
     }
 
+    /// Stores which peers have the most traffic, so that the next start negotiates their keys first. Call it every few seconds.
+    pub fn record_busy_peers(&mut self) {
+        self.local.keys.busy_peers.sample(&self.local.switch, Instant::now());
+    }
+
     /// Starts probing the paths to all peers, and cancels any probe run in progress.
     pub fn start_path_probes(&mut self) {
         self.path_probes =
@@ -233,6 +238,11 @@ impl Daemon {
     /// allocations, and retries rejected records. Call it once a second.
     pub fn fit_in(&mut self) {
         self.cluster.tick(&mut self.local)
+    }
+
+    /// Stores the latest records of other hosts for the next start. Call it before the process ends.
+    pub fn flush_record_cache(&mut self) {
+        self.cluster.flush_record_cache(&self.local)
     }
 
     /// Applies the local health check results, and publishes them to other hosts.

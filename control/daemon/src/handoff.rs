@@ -54,6 +54,8 @@ pub struct HandoffState {
     pub(crate) services: Vec<Value>,
     /// Whether the old process will send a commit message, and then wait until the new process has adopted the offloaded flows.
     pub(crate) sends_commit: bool,
+    /// Whether the old process keeps the gossip port until it sends the commit message. Released versions close it first.
+    pub(crate) keeps_gossip: bool,
 }
 
 /// Settings of `[host]` that a hot restart preserves: new values need a full restart.

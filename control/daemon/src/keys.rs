@@ -1,14 +1,21 @@
 //! The handle of the key exchange thread: tells it which peers share an encrypted network, and
 //! reports SA usage for rekeying.
 
+mod busy_peers;
+
 use std::collections::BTreeSet;
+use std::iter;
+use std::path::Path;
 
 use config::{Config, Direction, Fingerprint, Transport};
 use keys::{Batch, Identity, KeyingSpec, Peer, PeerId, Saved, Thread};
+use model::Model;
 use switch::Switch;
+use switch::sa::static_keys::StaticSa;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::Error;
+use busy_peers::BusyPeers;
 
 /// The key exchange thread and the peer set that it was last given.
 pub(crate) struct KeyExchange {
@@ -16,6 +23,9 @@ pub(crate) struct KeyExchange {
     pub(crate) thread: Thread,
     /// The receiver of negotiated SAs; `None` once the event loop has taken it.
     pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
+    pub(crate) busy_peers: BusyPeers,
+    /// Whether the thread confirms its SAs itself: see [`negotiate_early`](Self::negotiate_early).
+    is_early: bool,
     spec: KeyingSpec,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
     saved_state: Saved,
@@ -23,12 +33,34 @@ pub(crate) struct KeyExchange {
 
 impl KeyExchange {
     /// Starts the thread without peers. Peers that are added later resume from `saved`.
-    pub(crate) fn start(identity: &Identity, workers: usize, saved: Saved) -> Result<Self, Error> {
+    pub(crate) fn start(
+        identity: &Identity,
+        workers: usize,
+        saved: Saved,
+        state_dir: &Path,
+    ) -> Result<Self, Error> {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
         let (fingerprint, sa_batches) = (identity.fingerprint(), Some(sa_batches));
         let (spec, saved_state) = Default::default();
-        Ok(Self { fingerprint, thread, sa_batches, spec, saved_state })
+        let busy_peers = BusyPeers::load(state_dir);
+        Ok(Self { fingerprint, thread, sa_batches, busy_peers, is_early: false, spec, saved_state })
+    }
+
+    /// Lets exchanges complete while the control thread is busy with a cold start. No worker may receive packets until the SAs from
+    /// [`take_early_sas`](Self::take_early_sas) are installed.
+    pub(crate) fn negotiate_early(&mut self) {
+        self.is_early = true;
+        self.thread.skip_confirmations();
+    }
+
+    /// Ends [`negotiate_early`](Self::negotiate_early), and returns the SAs that were negotiated meanwhile.
+    pub(crate) fn take_early_sas(&mut self) -> Vec<Batch> {
+        if !std::mem::take(&mut self.is_early) {
+            return Vec::new();
+        }
+        self.thread.require_confirmations();
+        iter::from_fn(|| self.sa_batches.as_mut()?.try_recv().ok()).collect()
     }
 
     pub(crate) fn stop(&mut self) -> Saved {
@@ -37,8 +69,13 @@ impl KeyExchange {
     }
 
     /// Starts a new thread from the state that [`stop`](Self::stop) saved.
-    pub(crate) fn restart(&mut self, identity: &Identity, workers: usize) -> Result<(), Error> {
-        *self = Self::start(identity, workers, self.saved_state.clone())?;
+    pub(crate) fn restart(
+        &mut self,
+        identity: &Identity,
+        workers: usize,
+        state_dir: &Path,
+    ) -> Result<(), Error> {
+        *self = Self::start(identity, workers, self.saved_state.clone(), state_dir)?;
         Ok(())
     }
 
@@ -50,8 +87,9 @@ impl KeyExchange {
     }
 
     /// Sends the thread the current peers and policy, if they have changed.
-    pub(crate) fn update(&mut self, config: &Config, switch: &Switch) {
-        let spec = keying_spec(config, switch);
+    pub(crate) fn update(&mut self, config: &Config, model: &Model, static_sas: &[StaticSa]) {
+        let mut spec = keying_spec(config, model, static_sas);
+        self.busy_peers.move_to_front(&mut spec.peers);
         if spec != self.spec {
             self.thread.follow(spec.clone());
             self.spec = spec;
@@ -60,8 +98,7 @@ impl KeyExchange {
 }
 
 /// The peers to negotiate keys with, and the policy. Peers with static SAs are excluded.
-pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
-    let (model, static_sas) = (switch.inventory.model(), &switch.manual);
+pub(crate) fn keying_spec(config: &Config, model: &Model, static_sas: &[StaticSa]) -> KeyingSpec {
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();

@@ -113,7 +113,7 @@ impl LocalState {
     }
 
     pub(crate) fn update_key_peers(&mut self) {
-        self.keys.update(&self.config, &self.switch);
+        self.keys.update(&self.config, self.switch.inventory.model(), &self.switch.manual);
     }
 
     /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the address disappears, the old one stays

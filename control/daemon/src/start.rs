@@ -1,4 +1,8 @@
 //! Creates the daemon's parts, at a cold start or from the state of a hot restart.
+//!
+//! Both pass one readiness gate. Workers receive no packet until everything that this host knows is in effect: its devices, tables,
+//! DNS names, firewall rules, listeners and keys. Meanwhile packets wait in the kernel, or the old process forwards them. The gate waits
+//! for no other host or program.
 
 use std::path::Path;
 
@@ -27,6 +31,7 @@ impl Daemon {
         let mut daemon =
             Self::start_from(path, HandoffState::default(), &[], &mut FdList::default())?;
         daemon.cluster.resync(&mut daemon.local);
+        daemon.open_gate()?;
         daemon.local.clean_private_namespaces();
         Ok(daemon)
     }
@@ -41,10 +46,19 @@ impl Daemon {
         let sas = std::mem::take(&mut state.associations);
         let mut daemon = Self::start_from(path, state, &sas, files)?;
         let sa_ends = daemon.state_transfer().import_sas(&sas)?;
+        daemon.open_gate()?;
         Ok((daemon, sa_ends))
     }
 
-    /// Creates the daemon and applies its initial configuration, but not yet the cluster view.
+    /// Lets the workers receive packets. In a hot restart they begin once the old process has paused.
+    fn open_gate(&mut self) -> Result<(), Error> {
+        self.cluster.await_records(&mut self.local);
+        let early_sas = self.local.keys.take_early_sas();
+        self.local.switch.agree(early_sas).map_err(Error::Switch)?;
+        self.local.switch.open_gate().map_err(Error::Switch)
+    }
+
+    /// Creates the daemon and applies its initial configuration, but not yet the cluster view. The gate stays closed.
     pub(crate) fn start_from(
         path: &Path,
         inherited: HandoffState,
@@ -64,13 +78,19 @@ impl Daemon {
             store.hold();
         }
         let mut switch = Switch::start(&config, plane).map_err(Error::Switch)?;
+        switch.close_gate();
         let (workers, is_cold_start) = (switch.cores().len(), !switch.plane.is_heir());
         switch.manual = StaticSa::load(&config, workers)?;
         switch.host_network.routes_swarm_subnets = routes_swarm_subnets;
         switch.remember(sas, &inherited.mtus);
         let identity = Identity::open(&config.host.state)?;
-        let keys = KeyExchange::start(&identity, workers, inherited.keys)?;
-        let mut cluster = ClusterSync::start(identity, &config.host, inherited.view)?;
+        let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;
+        // In a hot restart, the old process would receive the packets of new SAs.
+        if is_cold_start {
+            keys.negotiate_early();
+        }
+        let mut cluster =
+            ClusterSync::start(identity, &config.host, inherited.view, inherited.keeps_gossip)?;
         // Removing leftover TAPs is safe: their alias names this state directory, which the open store locks against other daemons.
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
@@ -80,6 +100,7 @@ impl Daemon {
         if is_cold_start {
             cluster.load_record_cache(&mut local);
         }
+        cluster.hold_unknown_names(&local);
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
         local.switch.forget_vectors();

@@ -162,7 +162,7 @@ impl Keyring {
             self.remove_peer(id, now);
         }
         let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
-        for (id, peer) in desired_peers {
+        for peer @ &Peer { id, .. } in &spec.peers {
             let Some(state) = self.peers.get(&id) else {
                 self.add_peer(*peer, now);
                 continue;

@@ -80,7 +80,7 @@ pub struct KeyingSpec {
     pub port: u16,
     /// Addresses of all peers: connections from others are refused without a handshake.
     pub hosts: Vec<IpAddr>,
-    /// The peers that share an encrypted network with this host. SAs with any other are removed.
+    /// The peers that share an encrypted network with this host. SAs with any other are removed. Exchanges with new peers begin in this order.
     pub peers: Vec<Peer>,
     /// The cipher, the encapsulation and the rekeying limits.
     pub policy: KeyPolicy,

@@ -74,6 +74,8 @@ enum Request {
     ReportUsage(Vec<Usage>),
     Status(SyncSender<Vec<Status>>),
     Save(SyncSender<Saved>),
+    SkipConfirmations,
+    RequireConfirmations(SyncSender<()>),
 }
 
 /// The channel for events from connection tasks and from the control thread.
@@ -108,6 +110,7 @@ impl Thread {
             handshakes: BTreeMap::new(),
             events: unbounded_channel(),
             batch_sender,
+            skips_confirmations: false,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread_main = move |requests| {
@@ -125,6 +128,18 @@ impl Thread {
     /// Reports the traffic counters of outbound SAs. Once every few seconds is enough.
     pub fn used(&self, usage: Vec<Usage>) {
         self.0.ask(Request::ReportUsage(usage));
+    }
+
+    /// Lets exchanges go on without waiting for [`Batch::published`]. Peers then send with SAs that are not installed yet, so the data
+    /// plane must leave their packets queued until it has applied every batch that precedes [`Thread::require_confirmations`].
+    pub fn skip_confirmations(&self) {
+        self.0.ask(Request::SkipConfirmations);
+    }
+
+    /// Ends [`Thread::skip_confirmations`]. On return, all batches that need no confirmation are in the channel.
+    pub fn require_confirmations(&self) {
+        // An error means that the thread has exited, and sends no more batches.
+        let _ = self.query(Request::RequireConfirmations).recv();
     }
 
     /// Stops the thread and returns its state, for a new thread or a hot restart. All its SA commands have been sent by then.
@@ -174,6 +189,7 @@ struct KeyExchangeIo {
     handshakes: BTreeMap<ConnectionId, IpAddr>,
     events: (EventSender, UnboundedReceiver<(ConnectionId, Event)>),
     batch_sender: UnboundedSender<Batch>,
+    skips_confirmations: bool,
 }
 
 impl KeyExchangeIo {
@@ -211,6 +227,11 @@ impl KeyExchangeIo {
                 self.execute_actions();
                 let _ = reply.send(saved);
             }
+            Request::SkipConfirmations => self.skips_confirmations = true,
+            Request::RequireConfirmations(reply) => {
+                self.skips_confirmations = false;
+                let _ = reply.send(());
+            }
         }
     }
 
@@ -246,11 +267,7 @@ impl KeyExchangeIo {
                 let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
-            Action::Apply { peer, commands, conn } => {
-                let ack_to = conn.map(|conn| (conn, self.events.0.clone()));
-                // This fails only after the control thread has exited.
-                let _ = self.batch_sender.send(Batch { peer, commands, ack_to });
-            }
+            Action::Apply { peer, commands, conn } => self.send_batch(peer, commands, conn),
             // A refusal is expected if the peer has no endpoint in the network, or has not learned of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
                 tracing::info!(%address, %failure, "peer refused the key exchange");
@@ -272,6 +289,15 @@ impl KeyExchangeIo {
                 tracing::info!(%address, "key exchange with a peer succeeded again");
             }
         }
+    }
+
+    fn send_batch(&self, peer: PeerId, commands: Vec<Command>, mut conn: Option<ConnectionId>) {
+        if let Some(conn) = conn.take_if(|_| self.skips_confirmations) {
+            let _ = self.events.0.send((conn, Event::Applied));
+        }
+        let ack_to = conn.map(|conn| (conn, self.events.0.clone()));
+        // This fails only after the control thread has exited.
+        let _ = self.batch_sender.send(Batch { peer, commands, ack_to });
     }
 
     /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing exchanges.
@@ -393,7 +419,11 @@ async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
     let Some(listener) = listener else { return std::future::pending().await };
     loop {
         match listener.accept().await {
-            Ok((stream, from)) => return (stream, from.ip()),
+            Ok((stream, from)) => {
+                // With Nagle's algorithm, a message could wait for a delayed ACK. Failing to disable it costs only that time.
+                let _ = stream.set_nodelay(true);
+                return (stream, from.ip());
+            }
             // The process is out of descriptors, or the connection was aborted.
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a key exchange connection");

@@ -50,6 +50,7 @@ impl ApiServer {
         let socket = self.task.await;
         if mode == ShutdownMode::Leave {
             self.daemon.borrow_mut().switch_mut().host_network.flush_conntrack();
+            self.daemon.borrow_mut().flush_record_cache();
             // Finish the packets that have left the kernel's queues. The others wait there for the next process.
             self.daemon.borrow().switch().plane.rest().map_err(SwitchError::from)?;
         }

@@ -218,6 +218,7 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
     daemon.introduce();
     if daemon.switch().has_sent_to_peers() {
         daemon.report_usage();
+        daemon.record_busy_peers();
     }
     spoofing::log_spoofing(daemon);
     Ok(())

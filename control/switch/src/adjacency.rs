@@ -34,6 +34,8 @@ pub struct PeerPaths {
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
     /// The networks that the host routes through the shared link, although they have a TAP of their own.
     pub(crate) shared_link_networks: Arc<BTreeSet<String>>,
+    /// The VNIs of the networks in which the records of some peer are still awaited.
+    pub(crate) incomplete_vnis: BTreeSet<u32>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
@@ -104,6 +106,7 @@ impl PeerPaths {
             masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
             shared_link_networks: Arc::clone(&self.shared_link_networks),
+            incomplete_vnis: self.incomplete_vnis.clone(),
             mtus: self.mtus.clone(),
             negotiated_sas: negotiated_sas.collect(),
             ..Self::default()

@@ -61,6 +61,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     services::put_published(&mut tables, model);
     egress_nat::put_egress(&mut tables, model, paths);
     host::put_host_tables(&mut tables, model, paths);
+    mark_incomplete(&mut tables, model, paths);
     tables
 }
 
@@ -108,6 +109,9 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     }
     services::apply(&mut tables, changes, model, paths);
     policy::apply(&mut tables, changes, model);
+    if !paths.incomplete_vnis.is_empty() {
+        mark_incomplete(&mut tables, model, paths);
+    }
     egress_nat::put_egress(&mut tables, model, paths);
     if changes.iter().any(|change| change.is_of_sharing() || change.affects_host_port()) {
         host::put_host_tables(&mut tables, model, paths);
@@ -152,6 +156,15 @@ pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, paths: &Peer
         overlay::remove_stale_sas(&mut tables, paths);
     }
     tables
+}
+
+/// Marks the networks in which the records of some peer are still awaited, and unmarks the others.
+pub(crate) fn mark_incomplete(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
+    for network in model.networks.values() {
+        if let Some(vni) = network.vni {
+            tables.set_incomplete(network.id, paths.incomplete_vnis.contains(&vni.to_u32()));
+        }
+    }
 }
 
 /// Writes an uplink's row, and the ageing time and membership of its segments.

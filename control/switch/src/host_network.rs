@@ -37,6 +37,8 @@ pub struct HostNetwork {
     pub settings: Outside,
     /// `host.route_swarm_subnets`. Once a plan is applied, change it with [`Switch::route_swarm_subnets`].
     pub routes_swarm_subnets: bool,
+    /// Whether the previous process's rules stay in place, if it left any: see [`Switch::keep_host_rules`].
+    pub(crate) keeps_previous_rules: bool,
     pub(crate) host: Host,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
@@ -150,6 +152,7 @@ impl HostNetwork {
 impl Switch {
     /// Reapplies the host's rules and routes for egress and published ports.
     pub fn renew_way_out(&mut self) {
+        self.host_network.keeps_previous_rules = false;
         self.host_updater().apply();
         self.host_network.renew();
     }
@@ -218,6 +221,9 @@ impl HostUpdater<'_> {
 
     /// Applies the current model to the host's kernel.
     pub(crate) fn apply(&mut self) {
+        if self.host_network.keeps_previous_rules && self.is_shared_link_adopted() {
+            return;
+        }
         let model = self.model;
         let devices @ HostDevices { has_shared_link: has_devices, uses_xdp, .. } =
             self.host_devices();
@@ -319,6 +325,12 @@ impl HostUpdater<'_> {
             open_taps: host_ports.filter(|port| self.has_device(port)).count(),
             uses_xdp: underlay.is_some_and(Port::is_raw),
         }
+    }
+
+    /// Whether a previous process has configured the host since it booted.
+    fn is_shared_link_adopted(&self) -> bool {
+        let port = self.model.endpoints.get(OUTSIDE).and_then(|link| self.ports.port(link.id));
+        port.is_some_and(|port| matches!(port.device, Device::Tap { adopted: true, .. }))
     }
 
     fn has_device(&self, endpoint: &Endpoint) -> bool {

@@ -18,6 +18,7 @@
 //! | [`isolation`] | keeps the frames of ports of kind `device` from the host's stack |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
+//! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
 #![forbid(unsafe_code)]
 
@@ -29,6 +30,7 @@ mod conntrack_usage;
 mod cores;
 pub mod duplicates;
 mod error;
+mod gate;
 mod handoff;
 mod health;
 pub mod host_network;

@@ -8,11 +8,13 @@
 
 mod flow_kind;
 
+use std::net::SocketAddr;
 use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::time::Tick;
 use dataplane::wire::{protocol, tcp};
 
 use crate::context::origin::Origin;
@@ -22,7 +24,7 @@ use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{
-    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Target, probe,
+    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Table, Target, probe,
 };
 use crate::tables::policy::{Direction, Flow, Policy, Rules};
 use crate::tables::services::{Listener, Services};
@@ -66,6 +68,25 @@ pub fn deliver<T: Trace>(
         }
         _ => Continue(()),
     }
+}
+
+/// Whether an ACL applies to the endpoint at `port`.
+pub fn applies_to(tables: &Tables, port: PortId) -> bool {
+    let row = tables.port(port);
+    let policy = row.policy.as_deref();
+    policy.is_some_and(|policy| Acls::for_endpoint(tables, policy, row.role.segment()).is_some())
+}
+
+/// Records which end has opened an established TCP connection of the endpoint at `port`. That allows nothing: the entry has the hash
+/// of no rule set, so the rules are evaluated at the next packet.
+pub fn track_open_connection(
+    flows: &Table,
+    port: PortId,
+    [client, server]: [SocketAddr; 2],
+    now: Tick,
+) {
+    let ends = Ends { source: client.into(), destination: server.into() };
+    flows.insert_established(&flow_entry(port, protocol::TCP, &ends, MacAddr::BROADCAST), now);
 }
 
 /// Whether a packet is for heddle's own stack or is a backend's hairpin reply to a VIP, rather than a request to a service.

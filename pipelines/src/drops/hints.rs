@@ -115,6 +115,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         CONNECTION_ENDED => {
             "The client must connect again. To keep connections longer, raise the service's `idle` or `drain`."
         }
+        AWAITING_RECORDS => {
+            "None: the sender retries. If it lasts for seconds, `heddle cluster status` shows the host that does not answer."
+        }
         UNANSWERABLE => "The sender must send valid packets from an address of the network.",
         BAD_MEMBERSHIP => "Listeners must send valid reports on the link itself.",
         _ => "",

@@ -115,6 +115,11 @@ fn receive<T: Trace>(
             state.tell::<T>(|| TraceEvent::Answered(Kind::Ipv6));
             return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
         }
+        // The host stack would reject a packet for a VIP, whose service may have ports or backends that are not known yet.
+        let is_for_vip = from.services.is_some_and(|services| services.is_vip(address.into()));
+        if is_for_vip && tables.is_incomplete(from.segment) {
+            return Break(Verdict::Drop(drops::AWAITING_RECORDS));
+        }
         return Break(punt(state, from, packet));
     }
     if !is_ip {

@@ -50,6 +50,9 @@ pub fn pass<T: Trace>(
     match find_endpoint(tables, neighbor) {
         Some((mac, port)) => forward_routed::<T>(state, tables, from, mac, port, packet),
         None if routes.subnet(destination).is_some() => {
+            if tables.is_incomplete(from.segment) {
+                return Break(Verdict::Drop(drops::AWAITING_RECORDS));
+            }
             send_icmp_error(state, IcmpCause::NoHost, packet)
         }
         None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {

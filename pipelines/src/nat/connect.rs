@@ -1,18 +1,21 @@
 //! Finds the connection of a client's packet, or creates it and selects its backend.
 
+use std::net::SocketAddr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use dataplane::ids::MacAddr;
+use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::pipeline::{Step, Verdict};
+use dataplane::time::Tick;
 use dataplane::wire::protocol;
 
 use crate::context::state::WorkerState;
 use crate::drops;
+use crate::packet::address::Socket;
 use crate::tables::Tables;
-use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Target, probe};
+use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Table, Target, probe};
 use crate::tables::maps::Neighbor;
-use crate::tables::services::{Backend, Service};
+use crate::tables::services::{Backend, Listener, Service, Services};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'q> {
@@ -59,19 +62,52 @@ pub(crate) fn find_or_create<'s>(
     }
 }
 
+/// Creates the entry of an established TCP connection, with the backend that the client's next segment would get. It does nothing unless
+/// the second of `ends`, the server, is the VIP and port of a service.
+pub fn track_open_connection(
+    connections: &Table,
+    services: &Services,
+    segment: SegmentId,
+    ends: [SocketAddr; 2],
+    now: Tick,
+) {
+    let [client, server] = ends.map(Socket::from);
+    let protocol = protocol::TCP;
+    let Some(service) = services.find(Listener { protocol, socket: server }) else { return };
+    let Some(backend) = service.backend_order([client, server], None, false, None).next() else {
+        return;
+    };
+    let connection = Connection {
+        segment,
+        protocol,
+        client,
+        source: client.port,
+        service: server,
+        backend: service.backend_socket(backend, server.port),
+        station: backend.station,
+        idle: service.settings().idle,
+    };
+    connections.insert_established(&connection, now);
+}
+
 /// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at one backend, tries
 /// the next.
 #[inline(never)]
 fn create_connection(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, backend_mac, next_hop, .. }: Request<'_>,
+    Request { tables, lookup, event, backend_mac, next_hop }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {
         return Continue(None);
     };
     probe::refuse_new_entry()?;
+    // An open connection without an entry finds its backend again only among all backends. Any other one would reset it.
+    let is_mid_stream = protocol == protocol::TCP && event != Event::Asked;
+    if is_mid_stream && backend_mac.is_none() && tables.is_incomplete(segment) {
+        return Break(Verdict::Drop(drops::AWAITING_RECORDS));
+    }
     if !tables.admits(Neighbor { segment, address: client.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }

@@ -17,5 +17,6 @@ pub mod snat;
 mod translate;
 pub mod via_kernel;
 
+pub use connect::track_open_connection;
 pub use prefetch::prefetch;
 pub use translate::translate;

@@ -30,6 +30,9 @@ pub(crate) fn reject_client<T: Trace>(
     flow: &Flow,
     packet: &mut Packet,
 ) -> Verdict {
+    if tables.is_incomplete(segment) {
+        return Verdict::Drop(drops::AWAITING_RECORDS);
+    }
     let host = tables.segment(segment).and_then(|row| row.host.as_ref());
     let is_rst = flow.tcp_flags & tcp::RST != 0;
     if is_rst || !host.is_some_and(|host| host.limits.refusals.admits(state.now)) {

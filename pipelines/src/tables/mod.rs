@@ -130,6 +130,24 @@ impl Tables {
         self.stations.find(fdb::Key::new(segment, gateway.mac)?)
     }
 
+    /// Whether other hosts may have endpoints or services in a network that the tables lack. Nothing is then rejected for lack of one.
+    pub(crate) fn is_incomplete(&self, segment: SegmentId) -> bool {
+        let routes = self.segment(segment).and_then(|row| row.routes.as_deref());
+        routes.is_some_and(|routes| routes.subnets.iter().any(|subnet| subnet.is_incomplete))
+    }
+
+    /// Sets whether other hosts may have endpoints or services in a network that the tables lack. It has no effect on a network
+    /// without a gateway, which rejects nothing.
+    pub fn set_incomplete(&mut self, segment: SegmentId, is_incomplete: bool) {
+        if self.is_incomplete(segment) != is_incomplete
+            && let Some(routes) = &mut self.segments.row_mut(segment.index()).routes
+        {
+            for subnet in &mut Arc::make_mut(routes).subnets {
+                subnet.is_incomplete = is_incomplete;
+            }
+        }
+    }
+
     /// Whether packets from a port may need ESP decryption.
     #[inline(always)]
     pub fn opens(&self, port: PortId) -> bool {

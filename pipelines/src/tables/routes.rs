@@ -27,13 +27,15 @@ pub struct Subnet {
     pub(crate) gateway: Option<IpAddr>,
     /// Whether the host's route to this subnet uses the network's own TAP, instead of the TAP that all networks share.
     pub(crate) is_on_link: bool,
+    /// Whether other hosts may have endpoints or services in this subnet that the tables lack.
+    pub(super) is_incomplete: bool,
 }
 
 impl Subnet {
     /// Creates a subnet from an address and a prefix length.
     pub fn new(subnet: (IpAddr, u8), gateway: Option<IpAddr>) -> Self {
         let (network, mask) = network_and_mask(subnet);
-        Self { network, mask, gateway, is_on_link: false }
+        Self { network, mask, gateway, is_on_link: false, is_incomplete: false }
     }
 
     /// Marks the subnet as a host route that leads to the network's own TAP.

@@ -35,6 +35,19 @@ fn published_port_without_a_backend_rejects_clients() {
 }
 
 #[test]
+fn published_port_rejects_no_client_while_records_are_awaited() {
+    let mut bench = ingress_host(&[]).and(|tables| {
+        let subnets = vec![Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()))];
+        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, lead_out: false }));
+        tables.set_incomplete(SECURED, true);
+    });
+    for (protocol, payload) in [(TCP, &b""[..]), (TCP, b"odd"), (UDP, b"odd")] {
+        let frame = packet(FROM_ROUTER, [CLIENT, (ip(VTEP), PUBLISHED_PORT)], protocol, payload);
+        bench.receive(&frame).assert_dropped("awaiting_records");
+    }
+}
+
+#[test]
 fn rst_acknowledgment_number_does_not_count_ethernet_padding() {
     let mut bench = ingress_host(&[]);
     let ip = ip_headers(FROM_ROUTER, [CLIENT.0, ip(VTEP)]);

@@ -152,6 +152,30 @@ fn packet_for_a_service_without_backends_is_punted_to_the_host_stack() {
     assert_eq!(bench.balancing.without_backend.read(), 2);
 }
 
+#[test]
+fn a_network_that_lacks_records_rejects_nothing_and_keeps_forwarding() {
+    let mut bench = Bench::with(|tables| {
+        set_services(tables, [service(VIPS[0], TCP, &[(1, 1)]), service(VIPS[2], TCP, &[])]);
+        let subnets = vec![Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()))];
+        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, lead_out: false }));
+        tables.set_incomplete(SECURED, true);
+    });
+    let without_backend = request(1_000, VIPS[2], TCP, b"");
+    let to_unknown_vip = request(1_000, "10.0.9.202", TCP, b"");
+    let without_entry = request(1_001, VIPS[0], TCP, b"odd");
+    for frame in [&without_backend, &to_unknown_vip, &without_entry] {
+        bench.send(0, frame).assert_dropped("awaiting_records");
+    }
+    for payload in [&b""[..], b"odd"] {
+        assert_eq!(backend_of(&mut bench, 1_002, payload), 1);
+    }
+
+    bench.change(|tables| tables.set_incomplete(SECURED, false));
+    bench.send(0, &without_backend).assert_punted();
+    assert_eq!(bench.send(0, &to_unknown_vip).ports(), [0]);
+    assert_eq!(bench.send(0, &without_entry).ports(), [1]);
+}
+
 /// In both directions, the hairpinned packet appears to come from the VIP.
 #[test]
 fn endpoint_reaches_itself_through_a_vip() {

@@ -73,6 +73,7 @@ mod policy;
 mod privileges;
 mod programs;
 mod published;
+mod readiness;
 mod released;
 mod reload;
 mod restart;

@@ -7,11 +7,12 @@
 //! It wakes more often than any other thread of an idle host, so it has no async runtime, whose
 //! timers and readiness events would triple the wake-ups.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ use base::service_thread::ServiceThread;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::{read, write};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::watch;
 
 use super::lifecycle::NodeEvent;
 use crate::HostId;
@@ -41,13 +43,25 @@ pub(crate) struct GossipConfig {
     pub(crate) probes_slowly: bool,
 }
 
+/// The gossip thread. It ends when the last reference is dropped.
+pub(crate) type GossipThread = ServiceThread<GossipConfig>;
+
+/// The cluster thread's side of passing the gossip port from one process to the next in a hot restart.
+#[derive(Debug, Default)]
+pub(crate) struct GossipHandoff {
+    /// Whether gossip must not start yet, because the previous gossip thread still has the port.
+    pub(crate) is_deferred: Cell<bool>,
+    /// The running gossip thread, which the control thread can keep beyond the cluster thread's end.
+    pub(crate) running: watch::Sender<Weak<GossipThread>>,
+}
+
 /// Starts the gossip thread, which is separate so that a host that waits for its disk is not declared
 /// dead. It takes the member list as requests, and reports liveness changes on `events`.
 pub(crate) fn start(
     local_host: HostId,
     socket: tokio::net::UdpSocket,
     events: UnboundedSender<NodeEvent>,
-) -> io::Result<ServiceThread<GossipConfig>> {
+) -> io::Result<GossipThread> {
     let transport = GossipTransport::new(local_host, socket.into_std()?)?;
     let wakeup = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
     ServiceThread::start("pulse", move |configs| {

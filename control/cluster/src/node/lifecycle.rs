@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::service_thread::ServiceThread;
 use base::tls::TlsEndpoint;
 use config::{Seed, resolve_seeds};
 use keys::Identity;
@@ -24,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, new_join_secrets};
 use super::credentials::NodeCredentials;
 use super::duplicate::{PROBE_TIMEOUT, has_duplicate_at};
-use super::gossip_transport::{self, GossipConfig};
+use super::gossip_transport::{self, GossipConfig, GossipHandoff, GossipThread};
 use super::health::Health;
 use super::record_sync::{SyncTasks, send_records};
 use super::rpc_handler::{Admission, JoinRequest, RpcHandler};
@@ -82,6 +81,7 @@ pub(crate) struct NodeResources {
     pub(crate) directory: PathBuf,
     pub(crate) local_records: Rc<LocalRecordsWatch>,
     pub(crate) grants: Rc<GrantStore>,
+    pub(crate) gossip: Rc<GossipHandoff>,
 }
 
 /// This host as a cluster member. Dropping it stops its tasks.
@@ -113,9 +113,9 @@ pub(crate) struct LocalNode {
 struct Tasks {
     view_polling: JoinSet<()>,
     alloc_client: JoinSet<()>,
-    /// The RPC server's task. It starts together with the gossip thread, once the cluster port is bound.
+    /// The RPC server's task. It starts once the cluster port is bound.
     server: JoinSet<()>,
-    gossip: Option<ServiceThread<GossipConfig>>,
+    gossip: Option<Arc<GossipThread>>,
     raft: JoinSet<()>,
     renewal: JoinSet<()>,
     /// The member entry that is being reported to the managers, and the task that reports it.
@@ -196,7 +196,7 @@ impl LocalNode {
         let tls = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the cluster port can be bound before the managers add this host as a member.
-        drop(bind_port(listen).await?);
+        drop((bind_rpc(listen).await?, bind_gossip(listen).await?));
         let request = JoinRequest {
             secret: token.secret,
             name,
@@ -440,16 +440,26 @@ impl LocalNode {
         self.tasks.view_polling = spawn_owned(self.session.clone().poll_views(view, events));
     }
 
+    /// Starts the RPC server and gossip, unless they are running.
     async fn start_server(&mut self) -> Result<(), Error> {
         if self.tasks.server.is_empty() {
-            let (listener, socket) = bind_port(self.credentials.listen).await?;
+            let listener = bind_rpc(self.credentials.listen).await?;
             let tls = self.member_rpc.tls.server(Arc::new(AcceptAnyClient))?;
             self.tasks.server.spawn_local(serve(listener, tls, Rc::clone(&self.handler)));
-            let gossip = gossip_transport::start(self.host_id(), socket, self.event_sender.clone());
-            let gossip = gossip.map_err(|error| Error::Port(self.credentials.listen, error))?;
-            gossip.ask(self.gossip_config());
-            self.tasks.gossip = Some(gossip);
         }
+        if self.tasks.gossip.is_none() && !self.resources.gossip.is_deferred.get() {
+            self.start_gossip().await?;
+        }
+        Ok(())
+    }
+
+    async fn start_gossip(&mut self) -> Result<(), Error> {
+        let socket = bind_gossip(self.credentials.listen).await?;
+        let gossip = gossip_transport::start(self.host_id(), socket, self.event_sender.clone());
+        let gossip = Arc::new(gossip.map_err(|error| Error::Port(self.credentials.listen, error))?);
+        gossip.ask(self.gossip_config());
+        self.resources.gossip.running.send_replace(Arc::downgrade(&gossip));
+        self.tasks.gossip = Some(gossip);
         Ok(())
     }
 
@@ -459,7 +469,10 @@ impl LocalNode {
     }
 }
 
-async fn bind_port(addr: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
-    let sockets = async { Ok((TcpListener::bind(addr).await?, UdpSocket::bind(addr).await?)) };
-    sockets.await.map_err(|error| Error::Port(addr, error))
+async fn bind_rpc(addr: SocketAddr) -> Result<TcpListener, Error> {
+    TcpListener::bind(addr).await.map_err(|error| Error::Port(addr, error))
+}
+
+async fn bind_gossip(addr: SocketAddr) -> Result<UdpSocket, Error> {
+    UdpSocket::bind(addr).await.map_err(|error| Error::Port(addr, error))
 }

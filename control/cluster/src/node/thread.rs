@@ -15,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::privileges::{SandboxProfile, confine};
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep_until};
 use super::admin_client::AdminClient;
 use super::credentials::{NodeCredentials, boot_epoch_after, delete_state};
 use super::duplicate::{clone_error_message, find_clone_source};
+use super::gossip_transport::{GossipHandoff, GossipThread};
 use super::lifecycle::{LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
@@ -177,16 +179,33 @@ enum Request {
 pub struct Thread {
     service_thread: ServiceThread<Request>,
     grants: watch::Receiver<HeldGrants>,
+    gossip: watch::Receiver<Weak<GossipThread>>,
+    /// The gossip thread, while it outlives the cluster thread.
+    kept_gossip: Option<Arc<GossipThread>>,
 }
+
+/// A started thread's handle, the channel for its events, and the stored view if this host is a member.
+type Started = (Thread, UnboundedReceiver<ClusterEvent>, Option<View>);
 
 impl Thread {
     /// Starts the thread in the caller's network namespace. Returns its handle, the channel for its
     /// events, and the stored view if this host is a member.
     /// It fails only with [`Error::System`]: other failures of a member are logged and retried.
-    pub fn start(
+    pub fn start(identity: Identity, directory: PathBuf) -> Result<Started, Error> {
+        Self::start_with(identity, directory, GossipHandoff::default())
+    }
+
+    /// Like [`Thread::start`], but leaves the gossip port to an earlier thread until [`Thread::start_gossip`].
+    pub fn start_without_gossip(identity: Identity, directory: PathBuf) -> Result<Started, Error> {
+        let gossip = GossipHandoff { is_deferred: true.into(), ..GossipHandoff::default() };
+        Self::start_with(identity, directory, gossip)
+    }
+
+    fn start_with(
         identity: Identity,
         directory: PathBuf,
-    ) -> Result<(Self, UnboundedReceiver<ClusterEvent>, Option<View>), Error> {
+        gossip: GossipHandoff,
+    ) -> Result<Started, Error> {
         let (events, event_receiver) = unbounded_channel();
         let path = directory.clone();
         let system_error = |error| Error::System(path.clone(), error);
@@ -201,12 +220,14 @@ impl Thread {
         let stored_view = credentials.as_ref().map(|credentials| credentials.view.clone());
         let grants = GrantStore::open(directory.clone()).map_err(system_error)?;
         let grants_watch = grants.watch();
+        let gossip_watch = gossip.running.subscribe();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(system_error)?;
         let thread_main = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
             let (local_records, grants) = (Rc::default(), Rc::new(grants));
-            let resources = NodeResources { identity, directory, local_records, grants };
+            let gossip = Rc::new(gossip);
+            let resources = NodeResources { identity, directory, local_records, grants, gossip };
             let local_records = Rc::clone(&resources.local_records);
             let event_loop = EventLoop::new(resources, events);
             let (queue, queued) = unbounded_channel();
@@ -229,12 +250,29 @@ impl Thread {
             runtime.shutdown_background();
         };
         let service_thread = ServiceThread::start("cluster", thread_main).map_err(system_error)?;
-        Ok((Self { service_thread, grants: grants_watch }, event_receiver, stored_view))
+        let thread =
+            Self { service_thread, grants: grants_watch, gossip: gossip_watch, kept_gossip: None };
+        Ok((thread, event_receiver, stored_view))
     }
 
     /// Ends the thread now; the host stays a member.
     pub fn end(&mut self) {
         self.service_thread.end();
+        self.kept_gossip = None;
+    }
+
+    /// Ends the thread, but goes on answering other hosts' probes until [`Thread::end`], so that they do not declare this host dead.
+    pub fn end_except_gossip(&mut self) {
+        self.kept_gossip = self.gossip.borrow().upgrade();
+        self.service_thread.end();
+    }
+
+    /// Starts gossip after [`Thread::start_without_gossip`].
+    pub fn start_gossip(&self) {
+        self.queue_job::<()>(async |event_loop, _| {
+            event_loop.resources.gossip.is_deferred.set(false);
+            event_loop.reconcile().await;
+        });
     }
 
     /// Queues an admin command, and returns the channel for its result.

@@ -22,8 +22,11 @@ impl ClusterSync {
         local: &mut LocalState,
         identity: Identity,
     ) -> Result<(), Error> {
-        let (thread, events, stored) = Thread::start(identity, local.host().state.clone())?;
+        let (thread, events, stored) =
+            Thread::start_without_gossip(identity, local.host().state.clone())?;
         (self.state.thread, self.events, self.state.published) = (thread, Some(events), None);
+        // Dropping the previous handle has ended its gossip.
+        self.state.thread.start_gossip();
         (self.state.local_model_changed, self.state.probes) = (true, ConvergenceProbes::default());
         // Keep the current view, unless this host was removed from the cluster meanwhile. The managers resend any newer view.
         let view = stored.map(|_| self.state.shared.view.clone());

@@ -46,9 +46,19 @@ impl ClusterSync {
                 self.services.force_resolve();
                 self.import_records(local, hosts, services);
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read"),
+            Err(error) => {
+                if error.kind() != io::ErrorKind::NotFound {
+                    tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read");
+                }
+                local.switch.keep_host_rules();
+            }
         }
+    }
+
+    /// Writes the cache file now if it is outdated.
+    pub(crate) fn flush_record_cache(&mut self, local: &LocalState) {
+        self.record_cache.earliest_write = None;
+        self.update_record_cache(local, Instant::now());
     }
 
     /// Writes the cache file if it is outdated, and was not written recently.

@@ -39,6 +39,9 @@ pub(super) enum HandoffMessage {
         /// Whether the new process answers the commit message with `FlowsAdopted`. Released versions do not.
         #[serde(default)]
         adopts_flows: bool,
+        /// The newest [format of the state](super::STATE_FORMAT) that the new process reads. Released versions send none, and read format 1.
+        #[serde(default)]
+        state_format: Option<u32>,
     },
     /// The new process has imported the state, and its workers are paused.
     Ready {

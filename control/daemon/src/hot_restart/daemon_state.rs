@@ -35,8 +35,8 @@ impl StateTransfer<'_> {
         // The key exchange thread has stopped, so the queued batches are its last SA changes. They are applied before the export.
         let queued_batches = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
         local.switch.agree(queued_batches).map_err(Error::Switch)?;
-        // The new process starts its own cluster thread.
-        cluster.state.thread.end();
+        // The new process starts its own cluster thread, and takes over gossip at the commit.
+        cluster.state.thread.end_except_gossip();
         local.close_store();
         local.switch.host_network.flush_conntrack();
         let switch = &local.switch;
@@ -57,6 +57,7 @@ impl StateTransfer<'_> {
             view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),
             remote_records,
             services,
+            keeps_gossip: true,
             ..HandoffState::default()
         };
         Ok((state, sa_ends))
@@ -64,8 +65,9 @@ impl StateTransfer<'_> {
 
     pub(crate) fn roll_back(self) -> Result<(), Error> {
         let Self { local, cluster } = self;
-        let identity = Identity::open(&local.host().state)?;
-        local.keys.restart(&identity, local.switch.cores().len())?;
+        let state_dir = local.host().state.clone();
+        let identity = Identity::open(&state_dir)?;
+        local.keys.restart(&identity, local.switch.cores().len(), &state_dir)?;
         local.update_key_peers();
         cluster.restart_thread(local, identity)?;
         local.switch.renew_way_out();
@@ -75,7 +77,8 @@ impl StateTransfer<'_> {
     /// Installs the old process's SAs. Returns one entry per element of `sas`: the installed SA, or `None` if none has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
-        let peers = keying_spec(self.local.config(), &self.local.switch).peers;
+        let peers =
+            keying_spec(self.local.config(), self.local.model(), &self.local.switch.manual).peers;
         let batches = peers.into_iter().map(|peer| {
             let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
             Batch::inherited(peer.id, negotiated_sas.filter_map(install_command).collect())

@@ -6,15 +6,16 @@
 //! ```text
 //! old process                                  new process
 //!                   ◀───────────────────────   Hello: configuration loaded
-//! releases exclusive resources: state file,
-//! key exchange and cluster threads
+//! releases the state file, and ends the key
+//! exchange and cluster threads; gossip goes on
 //!     handoff state ───────────────────────▶   starts from it, with workers paused
 //!                   ◀───────────────────────   Ready, and what was reinitialized
 //! workers finish their batches and pause
 //!     SA sequence numbers ─────────────────▶   workers start
 //!                   ◀───────────────────────   Forwarding
 //!     port counters ───────────────────────▶
-//!     commit: no more rollback ────────────▶   revokes outdated offloaded flows
+//! ends gossip
+//!     commit: no more rollback ────────────▶   starts gossip, revokes outdated offloaded flows
 //!                   ◀───────────────────────   FlowsAdopted
 //! responds to the API request and exits        acquires the exclusive resources
 //! ```
@@ -30,8 +31,9 @@
 //! | part | versioned by | on a mismatch, the new process |
 //! |---|---|---|
 //! | message sequence | [`PROTOCOL`], passed as an argument | refuses, and reports its own version |
-//! | handoff state | field names; unknown fields and missing parts are skipped | refuses what it cannot parse |
-//! | shared-memory tables | a layout number in each header | reinitializes the table, and reports it |
+//! | handoff state | [`STATE_FORMAT`]; unknown fields and missing parts are skipped | is not given a newer format than it reads, and refuses what it cannot parse |
+//! | conntrack tables | a layout number in each header | converts an older layout, and refuses any other |
+//! | MAC table, packet memory | the same | reinitializes them, and reports it |
 //!
 //! No SA sequence number is ever used twice. The process that hands over a counter can no longer
 //! use it ([`SaEnd::give_away`](switch::sa::end::SaEnd::give_away)), and a rollback skips the numbers that
@@ -62,6 +64,10 @@ pub use old_process::hand_over;
 
 /// The hot restart protocol version. It increases when the meaning of a message changes.
 pub const PROTOCOL: u32 = 1;
+
+/// The format of everything that a process leaves to the next: the handoff state, shared tables and devices. It increases when an
+/// earlier version would lose part of that. Format 2 is first in version 0.4.0.
+pub const STATE_FORMAT: u32 = 2;
 
 /// The error message for a hot restart of PID 1. When that process exits, the kernel kills all others in its PID namespace.
 const INIT_PROCESS_REFUSAL: &str = "the running heddle is process 1, so its exit would end the new \

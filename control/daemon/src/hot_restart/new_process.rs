@@ -13,7 +13,7 @@ use switch::plane::{Plane, monotonic};
 use switch::sa::end::SaEnd;
 
 use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
-use super::{Error, HandoffState, INIT_PROCESS_REFUSAL, PROTOCOL};
+use super::{Error, HandoffState, INIT_PROCESS_REFUSAL, PROTOCOL, STATE_FORMAT};
 use crate::Daemon;
 
 /// How long to wait for a message from the old process, which may be busy.
@@ -62,7 +62,13 @@ impl OldProcess {
         // Validate the configuration before the old process releases anything.
         Config::load(path).map_err(crate::Error::from)?;
         let (version, pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
-        self.0.send_message(&HandoffMessage::Hello { version, pid, adopts_flows: true })?;
+        let state_format = Some(STATE_FORMAT);
+        self.0.send_message(&HandoffMessage::Hello {
+            version,
+            pid,
+            adopts_flows: true,
+            state_format,
+        })?;
         let (text, mut files) = self.0.receive()?;
         let mut state: HandoffState = serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
         let (secrets, _) = self.0.receive()?;
@@ -73,6 +79,10 @@ impl OldProcess {
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
         let expects_commit = state.sends_commit;
         let (mut daemon, sa_ends) = Daemon::succeed(path, state, &mut files)?;
+        if let Some(reason) = daemon.switch().plane.conntrack_takeover_error() {
+            self.refuse(&reason);
+            return Err(Error::Refused(reason.to_owned()));
+        }
         let reinit_notes = daemon.switch().plane.anew();
         for message in &reinit_notes {
             tracing::warn!("{message}");
@@ -122,7 +132,9 @@ impl OldProcess {
         {
             daemon.switch_mut().count_on(&counters);
         }
-        if expects_commit && self.0.receive().is_ok() {
+        let has_commit = expects_commit && self.0.receive().is_ok();
+        daemon.cluster().start_gossip();
+        if has_commit {
             if let Err(error) = daemon.switch_mut().adopt_flows() {
                 tracing::error!(%error, "cannot adopt the offloaded flows");
             }

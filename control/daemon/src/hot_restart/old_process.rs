@@ -16,7 +16,7 @@ use switch::sa::end::SaEnd;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::channel::{HandoffChannel, HandoffMessage, encode_sa_counters};
-use super::{Error, INIT_PROCESS_REFUSAL, PROTOCOL, Report};
+use super::{Error, INIT_PROCESS_REFUSAL, PROTOCOL, Report, STATE_FORMAT};
 use crate::Daemon;
 
 /// Time allowed for the new process to read its configuration.
@@ -56,6 +56,7 @@ pub fn hand_over(
         }
     };
     daemon.has_handed_over = true;
+    daemon.cluster.state.thread.end();
     new_process.commit();
     let to_micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (pause_us, took_ms) = (to_micros(pause), to_micros(started.elapsed()) / 1000);
@@ -127,6 +128,7 @@ fn roll_back(plane: &Plane, sa_ends: &[SaEnd], sa_counters: &SaCounters) -> Resu
 
 /// The new process. It is killed on drop, unless the upgrade was [committed](NewProcess::commit).
 struct NewProcess {
+    path: PathBuf,
     child: Child,
     channel: HandoffChannel,
     adopts_flows: bool,
@@ -143,19 +145,32 @@ impl NewProcess {
         let mut command = Command::new(&path);
         command.args(env::args_os().skip(1).take_while(|argument| argument != TAKE_OVER_FLAG));
         command.args([TAKE_OVER_FLAG, &PROTOCOL.to_string()]).stdin(OwnedFd::from(child_end));
-        let child = command.spawn().map_err(|source| Error::Start { path, source })?;
-        Ok(Self { child, channel: HandoffChannel(channel), adopts_flows: false })
+        let child =
+            command.spawn().map_err(|source| Error::Start { path: path.clone(), source })?;
+        Ok(Self { path, child, channel: HandoffChannel(channel), adopts_flows: false })
     }
 
-    /// Waits for the first message, and returns the new process's version.
+    /// Waits for the first message, and returns the new process's version. It fails if that process could not take over this one's state.
     fn receive_hello(&mut self) -> Result<String, Error> {
         let hello = self.receive_message(HELLO_TIMEOUT)?;
-        let HandoffMessage::Hello { version, pid, adopts_flows } = hello else {
+        let HandoffMessage::Hello { version, pid, adopts_flows, state_format } = hello else {
             return Err(Error::Confused);
         };
         self.adopts_flows = adopts_flows;
         // The sender must be this process's direct child, because a rollback can kill no other process.
-        if pid == self.child.id() { Ok(version) } else { Err(Error::Indirect(pid)) }
+        if pid != self.child.id() {
+            return Err(Error::Indirect(pid));
+        }
+        if state_format.is_none_or(|format| format < STATE_FORMAT) {
+            let reason = format!(
+                "version {} cannot take over the state of version {}: to downgrade, stop heddle and \
+                 start that version",
+                version.escape_debug(),
+                env!("CARGO_PKG_VERSION")
+            );
+            return Err(Error::Start { path: self.path.clone(), source: io::Error::other(reason) });
+        }
+        Ok(version)
     }
 
     fn receive_message(&mut self, timeout: Duration) -> Result<HandoffMessage, Error> {

@@ -177,8 +177,14 @@ impl LocalState {
         if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
             cluster.publish_records_of(self, plan.next.model());
         }
+        // A change that was requested on this host does not wait for other hosts' records.
+        let is_requested =
+            !self.model().networks.is_empty() && plan.changes.iter().any(is_local_object);
         let result = self.switch.carry_out(plan);
         self.exit_on_error(result)?;
+        if is_requested {
+            self.switch.replace_host_rules();
+        }
         if removes_network {
             self.prune_records();
         }
@@ -216,6 +222,14 @@ impl LocalState {
             [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
         next.or(current).is_none_or(|service| service.origin != Origin::Cluster)
     }
+}
+
+fn is_local_object(change: &Change) -> bool {
+    let is_of_peer = matches!(
+        change,
+        Change::PeerAdded(_) | Change::PeerChanged { .. } | Change::PeerRemoved(_)
+    );
+    !is_of_peer && !is_remote_change(change)
 }
 
 /// Whether a socket of another process on this host may be using one of the published ports that `plan` allocates.

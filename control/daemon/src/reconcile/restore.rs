@@ -103,6 +103,8 @@ impl LocalState {
         (self.validator, self.skipped_objects) = (validator, skipped);
         self.log_skipped_objects();
         plan.next.forget_owners();
+        // Keys are negotiated while the devices are opened.
+        self.keys.update(&self.config, plan.next.model(), &self.switch.manual);
         if self.had_only_shared_link() {
             self.switch.host_network.inherit_networks(plan.next.model());
         }

@@ -22,6 +22,11 @@ impl Host {
         self.record.shared != SharedLink::default()
     }
 
+    /// Whether a previous process has left a `host.json`, as all do since version 0.2.0. Call it before [`Host::inherit_networks`].
+    pub const fn has_record(&self) -> bool {
+        !self.has_no_record
+    }
+
     /// Sets the networks that a previous process routed through the shared link. Used only if that process left no `host.json`.
     pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
         if std::mem::take(&mut self.has_no_record) && !networks.is_empty() {

@@ -404,3 +404,16 @@ fn handshakes_with_many_new_peers_are_paced() {
         test.now = test.keyring.next_timeout().unwrap();
     }
 }
+
+#[test]
+fn first_exchanges_begin_in_the_order_of_the_spec() {
+    let peers = [9, 7, 8].map(|number: u8| Peer {
+        id: PeerId { port: PortId(number.into()), ..PEER },
+        ..peer(number)
+    });
+    let mut test = Fixture::new(&peers);
+    for expected in peers {
+        assert!(matches!(test.actions()[..], [Action::Connect(_, peer)] if peer == expected));
+        test.now += HANDSHAKE_SPACING;
+    }
+}

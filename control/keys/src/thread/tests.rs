@@ -157,6 +157,31 @@ impl HostPair {
 }
 
 #[tokio::test]
+async fn an_exchange_completes_while_a_starting_host_applies_no_batch() {
+    let [mut starting, mut peer] =
+        [1, 2].map(|host| TestHost::new(new_identity(), 1, loopback(67, host)));
+    starting.thread.skip_confirmations();
+    starting.set_peer(peer.peer(), HOUR);
+    peer.set_peer(starting.peer(), HOUR);
+    let mut used_keys = HashSet::new();
+    let exchange = async {
+        while peer.sas.outbound.is_empty() || starting.peer_status().sending.is_none() {
+            while let Ok(batch) = peer.batches.try_recv() {
+                batch.commands.iter().for_each(|command| peer.sas.apply(command, &mut used_keys));
+                batch.published();
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, exchange).await.unwrap();
+    starting.thread.require_confirmations();
+    while let Ok(batch) = starting.batches.try_recv() {
+        batch.commands.iter().for_each(|command| starting.sas.apply(command, &mut used_keys));
+    }
+    assert!(SaTable::are_matching([&starting.sas, &peer.sas]));
+}
+
+#[tokio::test]
 async fn two_hosts_rotate_their_keys_and_survive_restarts() {
     let rekey_interval = Duration::from_millis(300);
     let mut pair = HostPair::new(1, rekey_interval);

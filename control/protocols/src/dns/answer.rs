@@ -119,7 +119,7 @@ fn fqdn(name: &str) -> Name {
 }
 
 /// Converts a DNS name to lower-case text; `None` if it contains characters that are invalid in configured names.
-fn lowercase_name(name: &Name) -> Option<String> {
+pub(super) fn lowercase_name(name: &Name) -> Option<String> {
     let mut text = String::with_capacity(name.len());
     for label in name.iter() {
         if !text.is_empty() {

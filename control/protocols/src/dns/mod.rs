@@ -38,6 +38,7 @@ mod tests;
 mod upstream;
 mod zone;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -105,6 +106,8 @@ impl Counters {
 }
 
 enum Command {
+    /// The VNIs of the networks in which names of other hosts may still be unknown.
+    SetIncomplete(BTreeSet<u32>),
     /// Apply these configuration changes to the zones. The model is the state after the changes.
     Update(Vec<Change>, Box<Model>),
     /// Open all missing listeners, close the sockets of an earlier process that are left over, and then drop this sender.
@@ -173,6 +176,11 @@ impl DnsServer {
     /// Ends a [pause](Self::pause).
     pub fn resume(&self) {
         self.send_command(Command::Resume);
+    }
+
+    /// Sets the VNIs of the networks in which names of other hosts may still be unknown. Queries for such names are held meanwhile.
+    pub fn set_incomplete_networks(&self, vnis: BTreeSet<u32>) {
+        self.send_command(Command::SetIncomplete(vnis));
     }
 
     /// The DNS counters.

@@ -3,6 +3,7 @@
 
 mod connections;
 mod forwarding;
+mod held;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,6 +19,7 @@ use hickory_proto::op::ResponseCode;
 use mio::{Events, Poll, Token};
 
 use self::connections::ClientConnection;
+use self::held::HeldQueries;
 use super::answer::{answer, nxdomain};
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
@@ -41,6 +43,7 @@ pub(super) struct Server {
     dns_channel: DnsServerEnd,
     counters: Arc<Counters>,
     zones: Zones,
+    held: HeldQueries,
     listeners: NetnsListeners,
     /// The sender of a [`Command::Listen`] that has not completed.
     listen_waiter: Option<Sender<()>>,
@@ -106,6 +109,7 @@ impl Server {
             dns_channel,
             counters,
             zones: Zones::default(),
+            held: HeldQueries::default(),
             listeners,
             listen_waiter: None,
             connections: HashMap::new(),
@@ -167,6 +171,11 @@ impl Server {
             Command::Update(changes, model) => {
                 changes.iter().for_each(|change| self.listeners.apply(change));
                 self.zones.follow(changes, *model);
+                self.retry_held_queries(now);
+            }
+            Command::SetIncomplete(vnis) => {
+                self.held.incomplete_vnis = vnis;
+                self.retry_held_queries(now);
             }
             Command::Listen(waiter) => self.listen_waiter = Some(waiter),
             Command::Pause(_waiter) => {
@@ -200,9 +209,11 @@ impl Server {
         count > 0
     }
 
-    /// Returns the queries that wait for an upstream to their sockets, where the next process finds them.
+    /// Returns the queries that wait for an upstream or for records to their sockets, where the next process finds them.
     fn requeue_forwarded(&self) {
-        for PendingRequest { request, recipient } in self.forwarder.waiters() {
+        for PendingRequest { request, recipient } in
+            self.forwarder.waiters().chain(self.held.iter())
+        {
             if let Recipient::Datagram(container, client) = *recipient
                 && let Some(listener) = self.listeners.find(container)
                 && let Some(query) = request.encode()
@@ -297,6 +308,20 @@ impl Server {
                 return;
             }
         };
+        self.resolve(PendingRequest { request, recipient }, scope, client, now);
+    }
+
+    fn resolve(
+        &mut self,
+        query: PendingRequest,
+        scope: &[SegmentId],
+        client: ClientKey,
+        now: Duration,
+    ) {
+        if self.may_become_known(scope, &query.request) {
+            return self.hold_query(query, scope, client);
+        }
+        let PendingRequest { request, recipient } = query;
         let local_response =
             answer(&self.zones, scope, &request.question, &mut || self.random.next());
         if let Some(response) = local_response {

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use model::{Avoidance, BackendEligibility, Change, Endpoint, Model, Network, Remote, Service};
 
 /// The prefix of the name that resolves to all backends of a service, whatever its mode.
-const TASKS_PREFIX: &str = "tasks.";
+pub(super) const TASKS_PREFIX: &str = "tasks.";
 
 /// The names of all networks. The cost of an update does not depend on the number of names.
 #[derive(Default)]

@@ -37,6 +37,8 @@ pub(crate) struct ConntrackTables {
     directories: [Directory; 2],
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     pub(super) time_origin: Duration,
+    /// For each table, whether a cold start found none of a previous process.
+    pub(super) are_lost: [bool; 2],
 }
 
 struct Directory {
@@ -108,7 +110,8 @@ impl ConntrackTables {
         let directory_in =
             |base| Directory { base, owner: owner.to_owned(), name: name.clone(), lock: None };
         let tables = [new_table("nat", nat), new_table("acl", acl)];
-        Self { tables, directories: [TABLES, BPFFS_TABLES_DIR].map(directory_in), time_origin }
+        let directories = [TABLES, BPFFS_TABLES_DIR].map(directory_in);
+        Self { tables, directories, time_origin, are_lost: [false; 2] }
     }
 
     /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
@@ -130,20 +133,23 @@ impl ConntrackTables {
                 }
             }
         }
+        self.are_lost = self.tables.each_ref().map(|table| table.old_table.is_none());
     }
 
     /// Maps the conntrack tables of a hot restart's old process, and continues from its time
-    /// origin. Returns a warning for each table that cannot be taken over.
+    /// origin. An error describes a table that cannot be taken over.
     pub(super) fn take_over(
         &mut self,
         files: [Option<OwnedFd>; 2],
         origin: Duration,
-    ) -> Vec<String> {
+    ) -> Result<(), String> {
         self.time_origin = origin;
         let tables = self.tables.iter_mut().zip(files).zip(["conntrack", "ACL flow"]);
-        let errors =
-            tables.filter_map(|((table, file), name)| Some((name, table.take_over(file).err()?)));
-        errors.map(|(name, error)| format!("the {name} table is reset: {error}")).collect()
+        for ((table, file), name) in tables {
+            let describe = |error| format!("the {name} table would be lost: {error}");
+            table.take_over(file).map_err(describe)?;
+        }
+        Ok(())
     }
 
     pub(super) const fn nat(&self) -> &Arc<conntrack::Table> {
@@ -152,6 +158,13 @@ impl ConntrackTables {
 
     pub(super) const fn acl(&self) -> &Arc<conntrack::Table> {
         &self.tables[1].current
+    }
+
+    /// Notes for each table whether it has got entries that the workers' counters do not include.
+    pub(super) fn mark_recovered(&mut self, has_entries: [bool; 2]) {
+        for (table, has_entries) in self.tables.iter_mut().zip(has_entries) {
+            table.is_inherited |= has_entries;
+        }
     }
 
     pub(super) fn current(&self) -> [Arc<conntrack::Table>; 2] {

@@ -21,6 +21,11 @@ impl Plane {
         self.inherited.iter().flat_map(InheritedState::warnings).collect()
     }
 
+    /// Why a conntrack table of the old process could not be taken over, if so. Continuing would then break its connections.
+    pub fn conntrack_takeover_error(&self) -> Option<&str> {
+        self.inherited.as_ref()?.conntrack_error.as_deref()
+    }
+
     /// Pauses the workers, the host stack and DNS after draining their pending packets, and releases
     /// packet memory for another process.
     pub fn rest(&self) -> Result<(), WorkerError> {

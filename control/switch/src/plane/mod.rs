@@ -10,6 +10,7 @@
 //! | `virtual_ports` | gateways and tunnels |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
+//! | `open_connections` | the endpoints' open connections, for conntrack tables that start empty |
 //! | `reserved`, `proxy` | published ports |
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
 //! | `fences` | keeps a silent peer's flows from the new owners of addresses |
@@ -44,6 +45,7 @@ mod mtu_mismatch;
 mod offload;
 mod offload_programs;
 mod offloads;
+mod open_connections;
 mod packets;
 mod port;
 mod port_error;
@@ -126,6 +128,8 @@ pub struct Plane {
     /// The flow offload state; `None` until the tc programs are loaded.
     offload: Option<FlowOffload>,
     has_big_tcp: bool,
+    /// Whether held packets wait for [`Plane::open_gate`], and not only for the first publication.
+    is_gate_closed: bool,
     started_at: Instant,
     /// The state from the old process of a hot restart, until that process exits.
     inherited: Option<InheritedState>,
@@ -212,6 +216,15 @@ impl Plane {
         Ok(self.workers.set_held(true)?)
     }
 
+    pub(crate) const fn close_gate(&mut self) {
+        self.is_gate_closed = true;
+    }
+
+    pub(crate) fn open_gate(&mut self) -> Result<(), PlaneError> {
+        self.is_gate_closed = false;
+        Ok(self.workers.set_held(false)?)
+    }
+
     /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
     /// refers to removed objects, including connections and offloaded flows. Fails with
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
@@ -223,7 +236,7 @@ impl Plane {
         let old_tables = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
         self.mac_table.invalidate();
-        self.workers.set_held(false)?;
+        self.workers.set_held(self.is_gate_closed)?;
         workers::quiesce(&self.tables, generation)?;
         let (connections, datapath) = self.conntrack_parts();
         connections.after_publish(&datapath, &old_tables, &scope);

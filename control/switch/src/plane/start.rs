@@ -130,6 +130,7 @@ impl Plane {
             resources,
             offload: None,
             has_big_tcp: settings.big_tcp,
+            is_gate_closed: false,
             started_at,
             inherited: inherited_state,
         };

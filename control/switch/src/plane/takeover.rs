@@ -36,6 +36,8 @@ pub(super) struct InheritedState {
     unadopted_rings: RefCell<BTreeMap<PortId, Vec<Vec<u64>>>>,
     /// One warning for each table or port that could not be taken over.
     warnings: RefCell<Vec<String>>,
+    /// Why a conntrack table could not be taken over, if so.
+    pub(super) conntrack_error: Option<String>,
 }
 
 #[derive(Debug)]
@@ -95,8 +97,9 @@ impl InheritedState {
             Err(error) => warnings.push(format!("the MAC table is reset: {error}")),
         }
         let tables = [handoff.connections, handoff.flows].map(|file| files.take(file));
-        warnings.extend(conntrack.take_over(tables, handoff.origin));
-        let mut state = Self { warnings: RefCell::new(warnings), ..Self::default() };
+        let conntrack_error = conntrack.take_over(tables, handoff.origin).err();
+        let mut state =
+            Self { warnings: RefCell::new(warnings), conntrack_error, ..Self::default() };
         for (port, mut port_handoff) in handoff.ports {
             port_handoff.queues.append(&mut port_handoff.xdp_queues);
             let take_queue = |queue: &Queue<FdIndex>| {

@@ -55,6 +55,16 @@ impl Table {
         )
     }
 
+    /// Inserts a TCP connection whose handshake is already over, unless it is known or there is no room.
+    pub(crate) fn insert_established(&self, connection: &Connection, now: Tick) {
+        let Inserted::New(_) = self.insert(connection, now) else { return };
+        for event in [super::Event::Accepted, super::Event::Spoken] {
+            if let Some(entry) = self.find(&connection.request(), now) {
+                entry.note(event, now);
+            }
+        }
+    }
+
     /// Inserts a connection with the first candidate port that is free. If none is, it reuses the port of the closed connection that
     /// expires first, since that one is least likely to be in TIME-WAIT.
     #[inline(always)]

@@ -10,6 +10,15 @@ test_each_release! {
     the_worker_is_upgraded_first,
     #[ignore = "it needs the released binary: tests/run released"]
     each_version_joins_a_cluster_of_the_other,
+    #[ignore = "it needs the released binary: tests/run released"]
+    a_hot_restart_into_the_release_is_refused,
+}
+
+fn a_hot_restart_into_the_release_is_refused(release: &Release) {
+    let mut testbed = Testbed::start(Plan::pair(""));
+    let error = testbed.upgrade(&["--binary", release.binary().to_str().unwrap()]).unwrap_err();
+    assert_contains(&error, "cannot take over");
+    testbed.assert_pings("a", "b");
 }
 
 fn the_manager_is_upgraded_first(release: &Release) {

@@ -1,0 +1,68 @@
+//! Queries that wait after a start, because their names may be in records that have not arrived from another host yet. Any answer would
+//! deny that the name exists.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dataplane::ids::SegmentId;
+
+use super::{ClientKey, PendingRequest, Server};
+use crate::dns::answer::lowercase_name;
+use crate::dns::message::Request;
+use crate::dns::zone::TASKS_PREFIX;
+
+/// Further queries are dropped, and their clients repeat them.
+const MAX_HELD_QUERIES: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct HeldQueries {
+    /// The VNIs of the networks whose records are awaited.
+    pub(super) incomplete_vnis: BTreeSet<u32>,
+    queries: Vec<(PendingRequest, Vec<SegmentId>, ClientKey)>,
+}
+
+impl HeldQueries {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.queries.iter().map(|(query, ..)| query)
+    }
+}
+
+impl Server {
+    /// Whether a query's name is unknown, but has the form of a name in a network whose records are awaited. Other names are forwarded
+    /// at once, so that external lookups do not depend on another host.
+    pub(super) fn may_become_known(&self, scope: &[SegmentId], request: &Request) -> bool {
+        let vnis = &self.held.incomplete_vnis;
+        if vnis.is_empty() {
+            return false;
+        }
+        let Some(name) = &lowercase_name(&request.question.name) else { return false };
+        let has_one_label = !name.strip_prefix(TASKS_PREFIX).unwrap_or(name).contains('.');
+        let networks = scope.iter().filter_map(|segment| self.zones.network(*segment));
+        let mut networks =
+            networks.filter(|network| network.vni.is_some_and(|vni| vnis.contains(&vni.to_u32())));
+        let is_in_domain =
+            |network: &str| name.ends_with(&format!(".{}", network.to_ascii_lowercase()));
+        networks.any(|network| has_one_label || is_in_domain(&network.spec.name))
+            && self.zones.find(scope, name).is_none()
+    }
+
+    pub(super) fn hold_query(
+        &mut self,
+        query: PendingRequest,
+        scope: &[SegmentId],
+        client: ClientKey,
+    ) {
+        if self.held.queries.len() < MAX_HELD_QUERIES {
+            self.held.queries.push((query, scope.to_vec(), client));
+        } else {
+            self.counters.lost.add(1);
+        }
+    }
+
+    /// Resolves the held queries again, after a change of the names or of the awaited networks.
+    pub(super) fn retry_held_queries(&mut self, now: Duration) {
+        for (query, scope, client) in std::mem::take(&mut self.held.queries) {
+            self.resolve(query, &scope, client, now);
+        }
+    }
+}
