@@ -9,7 +9,7 @@ use cluster::state::catalog::CatalogChange;
 use cluster::state::permissions::Denial;
 use daemon::{Kind, graceful};
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::response::{ApiResponse, Reply};
 use super::{Api, wait_while};
@@ -92,12 +92,11 @@ impl Api {
 
     /// Fails unless a new endpoint would get its addresses. Like a new endpoint, it may lease a block from the cluster's managers.
     pub(crate) async fn check_addresses(&self, network: &str) -> Reply {
-        if self.daemon.borrow().switch().inventory.model().networks.contains_key(network) {
-            let mut endpoint =
-                json!({ "name": "check", "network": network, "kind": "tap", "netns": "check" });
-            self.allocate_for_object(Kind::Endpoint, &mut endpoint).await?;
-        }
         self.daemon.borrow().inspect(Kind::Network, network)?;
+        for _ip_version in 0..2 {
+            let Some(request) = self.daemon.borrow().missing_block(network) else { break };
+            self.grant_or_error(request).await?;
+        }
         let result = self.daemon.borrow().check_addresses(network);
         result.map(|()| ApiResponse::empty()).map_err(ApiResponse::conflict)
     }

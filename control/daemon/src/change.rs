@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base::clock::since_epoch;
 use cluster::AddressBlock;
+use cluster::ipam::allocator::AllocRequest;
 use config::Family;
 use model::ipam;
 use model::{Model, Origin, Remote, Stored};
@@ -51,6 +52,12 @@ impl Daemon {
         let mut body = self.editable_body(kind, name).ok()?.clone();
         merge(&mut body, patch.clone());
         Some(body)
+    }
+
+    /// The block that the managers must grant before a new endpoint of a network on this host can get its addresses, if any.
+    pub fn missing_block(&self, network: &str) -> Option<AllocRequest> {
+        self.local.model().networks.get(network)?;
+        self.cluster.state.missing_addresses(&self.local, network, (&[], true))
     }
 
     /// Fails if a new endpoint of a network on this host would get no address of one of its IP versions.

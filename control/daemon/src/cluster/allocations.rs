@@ -114,9 +114,18 @@ impl ClusterState {
             }
             Kind::Peer | Kind::Remote => return None,
         };
-        let definition = self.shared.cluster_network(local.model(), &network)?;
+        self.missing_addresses(local, &network, (&static_addresses, needs_allocation))
+    }
+
+    /// The allocation that this host lacks for `request`: static addresses, and whether others are to be assigned.
+    pub(crate) fn missing_addresses(
+        &self,
+        local: &LocalState,
+        network: &str,
+        request: (&[IpAddr], bool),
+    ) -> Option<AllocRequest> {
+        let definition = self.shared.cluster_network(local.model(), network)?;
         let (ipam, blocks) = (local.switch.inventory.ipam(), self.address_blocks());
-        let request = (&*static_addresses, needs_allocation);
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
