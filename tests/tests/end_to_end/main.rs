@@ -53,6 +53,7 @@ mod ipvlan;
 mod kinds;
 mod kubernetes;
 mod lab;
+mod lifecycle;
 mod limits;
 mod loops;
 mod macvlan;

@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_micros(100);
 
 const MIN_CONNECTIONS: u64 = 100_000;
 /// Configuration that the new process rejects only after it has received all state.
-const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.67\"\n\
+pub(super) const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.67\"\n\
                        [[sa]]\npeer = \"x\"\ndirection = \"out\"\nspi = 257\nkey_file = \"/nowhere\"\n";
 
 #[test]

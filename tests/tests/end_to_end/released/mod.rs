@@ -28,6 +28,7 @@ macro_rules! test_each_release {
 mod direct;
 mod hosts;
 mod interface;
+mod lifecycle;
 mod mixed;
 mod release;
 mod shared_link;
@@ -36,6 +37,7 @@ mod veths;
 
 use tests::prelude::*;
 
+pub(crate) use hosts::retry;
 use interface::Names;
 use release::Release;
 

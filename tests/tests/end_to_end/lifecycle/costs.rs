@@ -1,0 +1,194 @@
+//! What each event may cost each kind of traffic. The manual shows this table.
+
+use tests::prelude::*;
+
+use super::daemon::Version::{self, *};
+use super::event::Event::{self, *};
+use super::probe::Probe;
+use super::route::Class;
+use Cost::*;
+
+/// Peers do not declare a host dead that is silent for less than this.
+const UNNOTICED_SILENCE: Duration = Duration::from_secs(2);
+
+const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
+const START_MARKER: &str = "<!-- generated: lifecycle -->\n";
+const END_MARKER: &str = "<!-- end -->";
+
+/// The most that an event may cost. Each class includes the ones before it, and none depends on the machine's speed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Cost {
+    /// No packet is lost, and requests get their replies while the event lasts.
+    Nothing,
+    /// No packet is lost, but replies may come only afterwards.
+    Delay,
+    /// Packets may be lost. No connection is reset, refused or moved to another backend.
+    Loss,
+    /// Connections that were open when the process exited may be reset or moved. No later one is refused.
+    Resets,
+    /// Requests may fail with an error.
+    Errors,
+}
+
+/// The columns of the table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Traffic {
+    EstablishedLocal,
+    EstablishedOverlay,
+    NewLocal,
+    NewOverlay,
+    NewFromPeerToService,
+    Encrypted,
+    GatewayDns,
+    LoopbackDns,
+}
+
+#[derive(Debug)]
+pub(super) struct Row {
+    title: &'static str,
+    events: &'static [Event],
+    /// The versions that run before the event.
+    versions: &'static [Version],
+    /// Whether the row holds only for an event that ends within [`UNNOTICED_SILENCE`].
+    is_brief: bool,
+    /// In the order of [`Traffic`].
+    costs: [Cost; Traffic::HEADINGS.len()],
+}
+
+/// The first row that matches applies.
+const TABLE: &[Row] = &[
+    row("reload", &[Reload], [Nothing; 8]),
+    row(
+        "upgrade, also a slow or failed one",
+        &[Upgrade, SlowUpgrade, KilledUpgrade, RefusedUpgrade],
+        [Nothing; 8],
+    ),
+    row(
+        "restart or crash",
+        &[Restart, Crash],
+        [Nothing, Nothing, Delay, Delay, Delay, Loss, Delay, Delay],
+    )
+    .brief(),
+    row(
+        "a longer restart or crash; `SIGSTOP` until `SIGCONT`",
+        &[Restart, Crash, CrashAndLateStart, Suspension],
+        [Nothing, Nothing, Delay, Loss, Errors, Loss, Delay, Delay],
+    ),
+    row(
+        "restart with another number of workers",
+        &[RestartWithOtherWorkers],
+        [Nothing, Nothing, Loss, Loss, Errors, Loss, Delay, Delay],
+    ),
+    row(
+        "stop of any length, and a start",
+        &[Stop, LongStop],
+        [Nothing, Nothing, Loss, Loss, Errors, Loss, Loss, Errors],
+    ),
+    // The old process hands over no DNS socket or query, and ends its gossip when the handoff begins.
+    row(
+        "upgrade from 0.3.0 or 0.2.0",
+        &[Upgrade],
+        [Nothing, Nothing, Nothing, Nothing, Nothing, Nothing, Loss, Errors],
+    )
+    .leaving(&[V0_2, V0_3])
+    .brief(),
+    row(
+        "a longer upgrade from those",
+        &[Upgrade],
+        [Nothing, Loss, Nothing, Loss, Errors, Loss, Loss, Errors],
+    )
+    .leaving(&[V0_2, V0_3]),
+    // The devices get their tc filters for the first time.
+    row("upgrade from 0.1.0", &[Upgrade], [Loss, Loss, Loss, Loss, Errors, Loss, Loss, Errors])
+        .leaving(&[V0_1]),
+    row("restart from 0.3.0", &[Restart], [Nothing, Loss, Loss, Loss, Errors, Loss, Loss, Errors])
+        .leaving(&[V0_3]),
+    // The conntrack tables end with the process.
+    row(
+        "restart from 0.2.0 or 0.1.0",
+        &[Restart],
+        [Resets, Resets, Resets, Resets, Errors, Resets, Loss, Errors],
+    )
+    .leaving(&[V0_1, V0_2]),
+];
+
+const fn row(title: &'static str, events: &'static [Event], costs: [Cost; 8]) -> Row {
+    Row { title, events, versions: &[Current], is_brief: false, costs }
+}
+
+impl Row {
+    /// The row for an event that has lasted for `duration`, on a host that ran `version` before.
+    pub(super) fn of(event: Event, version: Version, duration: Duration) -> &'static Self {
+        let applies = |row: &&Self| {
+            row.events.contains(&event)
+                && row.versions.contains(&version)
+                && (!row.is_brief || duration <= UNNOTICED_SILENCE)
+        };
+        TABLE.iter().find(applies).unwrap_or_else(|| panic!("no row for {event:?} of {version:?}"))
+    }
+
+    pub(super) fn cost(&self, probe: &Probe) -> Cost {
+        self.costs[Traffic::of(probe) as usize]
+    }
+
+    const fn brief(self) -> Self {
+        Self { is_brief: true, ..self }
+    }
+
+    const fn leaving(self, versions: &'static [Version]) -> Self {
+        Self { versions, ..self }
+    }
+
+    fn markdown(&self) -> String {
+        let limit = format!(", within {} s", UNNOTICED_SILENCE.as_secs());
+        let limit = if self.is_brief { &*limit } else { "" };
+        let costs = self.costs.map(|cost| format!("{cost:?}").to_lowercase());
+        format!("| {}{limit} | {} |\n", self.title, costs.join(" | "))
+    }
+}
+
+impl Traffic {
+    const HEADINGS: [&str; 8] = [
+        "established, local",
+        "established, overlay",
+        "new, local",
+        "new, overlay",
+        "new, from a peer to a VIP",
+        "encrypted overlay",
+        "DNS at the gateway",
+        "DNS at 127.0.0.11",
+    ];
+
+    fn of(probe: &Probe) -> Self {
+        let is_established = probe.kind.is_established();
+        match probe.route.class {
+            Class::Blocked | Class::Isolated => unreachable!("{probe} never passes"),
+            Class::GatewayDns(_) => Self::GatewayDns,
+            Class::LoopbackDns(_) => Self::LoopbackDns,
+            Class::Encrypted => Self::Encrypted,
+            Class::Local if is_established => Self::EstablishedLocal,
+            Class::Overlay | Class::PeerToService if is_established => Self::EstablishedOverlay,
+            Class::Local => Self::NewLocal,
+            Class::Overlay => Self::NewOverlay,
+            Class::PeerToService => Self::NewFromPeerToService,
+        }
+    }
+}
+
+#[test]
+fn the_table_of_the_manual_is_current() {
+    let committed_page = fs::read_to_string(MANUAL_PATH).unwrap();
+    let (before, rest) = committed_page.split_once(START_MARKER).expect(START_MARKER);
+    let (_, after) = rest.split_once(END_MARKER).expect(END_MARKER);
+    let page = format!("{before}{START_MARKER}\n{}\n{END_MARKER}{after}", markdown());
+    if std::env::var_os("HEDDLE_BLESS").is_some() {
+        return fs::write(MANUAL_PATH, page).unwrap();
+    }
+    assert!(page == committed_page, "{MANUAL_PATH} is outdated: run this test with HEDDLE_BLESS=1");
+}
+
+fn markdown() -> String {
+    let head = format!("| event | {} |\n", Traffic::HEADINGS.join(" | "));
+    let rule = format!("|{}\n", "---|".repeat(Traffic::HEADINGS.len() + 1));
+    [head, rule].into_iter().chain(TABLE.iter().map(Row::markdown)).collect()
+}
