@@ -158,8 +158,9 @@ impl HostPair {
 
 #[tokio::test]
 async fn an_exchange_completes_while_a_starting_host_applies_no_batch() {
-    let [mut starting, mut peer] =
-        [1, 2].map(|host| TestHost::new(new_identity(), 1, loopback(67, host)));
+    let [mut starting, mut peer] = [0, 1].map(|host: u8| {
+        TestHost::new(new_identity(), WORKERS[usize::from(host)], loopback(67, host + 1))
+    });
     starting.thread.skip_confirmations();
     starting.set_peer(peer.peer(), HOUR);
     peer.set_peer(starting.peer(), HOUR);
