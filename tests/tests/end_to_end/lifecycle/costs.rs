@@ -86,21 +86,25 @@ const TABLE: &[Row] = &[
     ),
     // The old process hands over no DNS socket or query, and ends its gossip when the handoff begins.
     row(
-        "upgrade from 0.3.0 or 0.2.0",
+        "upgrade from 0.3.0",
         &[Upgrade],
         [Nothing, Nothing, Nothing, Nothing, Nothing, Nothing, Loss, Errors],
     )
-    .leaving(&[V0_2, V0_3])
+    .leaving(&[V0_3])
     .brief(),
     row(
-        "a longer upgrade from those",
+        "a longer upgrade from 0.3.0",
         &[Upgrade],
         [Nothing, Loss, Nothing, Loss, Errors, Loss, Loss, Errors],
     )
-    .leaving(&[V0_2, V0_3]),
-    // The devices get their tc filters for the first time.
-    row("upgrade from 0.1.0", &[Upgrade], [Loss, Loss, Loss, Loss, Errors, Loss, Loss, Errors])
-        .leaving(&[V0_1]),
+    .leaving(&[V0_3]),
+    // Packets are lost for a moment between the exit of the old process and `ready`.
+    row(
+        "upgrade from 0.2.0 or 0.1.0",
+        &[Upgrade],
+        [Loss, Loss, Loss, Loss, Errors, Loss, Loss, Errors],
+    )
+    .leaving(&[V0_1, V0_2]),
     row("restart from 0.3.0", &[Restart], [Nothing, Loss, Loss, Loss, Errors, Loss, Loss, Errors])
         .leaving(&[V0_3]),
     // The conntrack tables end with the process.
