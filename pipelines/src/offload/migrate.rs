@@ -10,7 +10,7 @@ use super::devices::Devices;
 use super::flags::TRACKED;
 use crate::packet::address::Socket;
 use crate::tables::Tables;
-use crate::tables::conntrack::{self, Connection, Event, Inserted};
+use crate::tables::conntrack::{self, Connection};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
@@ -22,24 +22,32 @@ pub(super) fn adopt(
     devices: &Devices,
     now: Tick,
 ) {
-    let is_inherited =
-        |entry: &Entry<'_>| entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0;
-    let templates = table.entries().filter(|entry| entry.decision().matched.is_template());
-    templates.for_each(|entry| entry.retire());
-    for entry in table.entries().filter(is_inherited).filter(|entry| entry.ending() == 0) {
-        if let Some(connection) = rebuild_lb_connection(tables, devices, &entry.decision()) {
-            insert_established(connections, connection, now);
-        }
+    rebuild_connections(table, connections, tables, devices, now);
+    for entry in table.entries().filter(is_untracked) {
         entry.notes().flags.fetch_or(TRACKED, Relaxed);
     }
 }
 
-fn insert_established(connections: &conntrack::Table, connection: Connection, now: Tick) {
-    if matches!(connections.insert(&connection, now), Inserted::New(_)) {
-        for event in [Event::Answered, Event::Spoken] {
-            connections.find(&connection.request(), now).inspect(|entry| entry.note(event, now));
+/// Revokes template flows, and creates conntrack entries for the other flows of release 713f164. That release can still resume
+/// afterwards, since it installs templates again.
+pub fn rebuild_connections(
+    table: &Table,
+    connections: &conntrack::Table,
+    tables: &Tables,
+    devices: &Devices,
+    now: Tick,
+) {
+    let templates = table.entries().filter(|entry| entry.decision().matched.is_template());
+    templates.for_each(|entry| entry.retire());
+    for entry in table.entries().filter(is_untracked) {
+        if let Some(connection) = rebuild_lb_connection(tables, devices, &entry.decision()) {
+            connections.insert_established(&connection, now);
         }
     }
+}
+
+fn is_untracked(entry: &Entry<'_>) -> bool {
+    entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0 && entry.ending() == 0
 }
 
 /// Reconstructs the conntrack entry of an offloaded client-to-backend flow.
@@ -50,7 +58,10 @@ fn rebuild_lb_connection(
 ) -> Option<Connection> {
     let ([client, mut service], [_, backend]) =
         (matched.sockets().map(Socket::from), result.sockets().map(Socket::from));
-    let segment = devices.end(tables, result)?.1;
+    let segment = match result.tunnel() {
+        Some((_, vni)) => tables.vnis.find(Some(vni))?,
+        None => devices.end(tables, result)?.1,
+    };
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
     let (frontend, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),

@@ -33,6 +33,7 @@ mod sweep;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
+pub use migrate::rebuild_connections;
 pub use outage::Outage;
 pub use probe::Prober;
 pub use scope::Scope;

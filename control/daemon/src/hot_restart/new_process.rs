@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use config::Config;
-use switch::plane::{Plane, monotonic};
+use switch::Switch;
+use switch::plane::monotonic;
 use switch::sa::end::SaEnd;
 
 use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
@@ -87,9 +88,9 @@ impl OldProcess {
         for message in &reinit_notes {
             tracing::warn!("{message}");
         }
-        let plane = &daemon.switch().plane;
+        let switch = daemon.switch();
         let downtime =
-            plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinit_notes))??;
+            switch.plane.urgently(|| self.start_forwarding(switch, &sa_ends, reinit_notes))??;
         tracing::info!(pause = ?downtime, "hot restart: taken over from the old process");
         self.finish_takeover(&mut daemon, expects_commit);
         Ok(TakenOver { daemon, api: api_socket, docker })
@@ -98,7 +99,7 @@ impl OldProcess {
     /// Starts the workers as soon as the old ones have paused. Returns the length of the pause.
     fn start_forwarding(
         &mut self,
-        plane: &Plane,
+        switch: &Switch,
         sa_ends: &[Option<SaEnd>],
         reinitialized: Vec<String>,
     ) -> Result<Duration, Error> {
@@ -108,7 +109,7 @@ impl OldProcess {
         for (end, sa_counters) in sa_ends.iter().zip(&sa_counters) {
             end.iter().for_each(|end| end.take_over(sa_counters));
         }
-        plane.resume()?;
+        switch.plane.resume_with_ports(&switch.ports)?;
         let downtime = monotonic().saturating_sub(started);
         let pause_ns = u64::try_from(downtime.as_nanos()).unwrap_or(u64::MAX);
         // A send error is ignored: if this message is lost, the old process has either exited or will kill this one.

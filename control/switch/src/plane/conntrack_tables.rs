@@ -208,6 +208,11 @@ impl ConntrackTables {
         })
     }
 
+    /// Whether the old process of a hot restart has tables of layout 2, and so lacks the connections that it has offloaded.
+    pub(super) fn has_layout_2_source(&self) -> bool {
+        matches!(self.tables[0].old_table, Some(Source::Layout2(_)))
+    }
+
     /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.
     pub(super) fn has_unused_table(&self) -> bool {
         self.tables.iter().any(|table| table.is_unused)

@@ -167,6 +167,21 @@ impl FlowOffload {
 }
 
 impl Plane {
+    /// Tracks the connections that the kernel has opened for an old process of release 713f164, whose workers have paused. Replies that
+    /// waited during the pause would otherwise leave untranslated.
+    pub(super) fn track_inherited_flows(&self, ports: &Ports) {
+        let programs = self.resources.offload().loaded();
+        let Some(programs) = programs.filter(|_| self.conntrack.tables.has_layout_2_source())
+        else {
+            return;
+        };
+        let tables = self.tables();
+        let veths = ports.iter().filter_map(|(_, port)| port::inherited_veth(&tables, port));
+        let devices = Devices::new(veths.collect());
+        let now = self.now().tick();
+        offload::rebuild_connections(programs.table(), self.connections(), &tables, &devices, now);
+    }
+
     /// The index of the transit veth's end in the host's namespace, if it is in use.
     pub(crate) fn transit_index(&self) -> Option<u32> {
         let TransitVeth::Ready(index) = self.offload.as_ref()?.transit else { return None };

@@ -55,10 +55,10 @@ impl Table {
         )
     }
 
-    /// Inserts a TCP connection whose handshake is already over, unless it is known or there is no room.
+    /// Inserts a connection that is already established, unless it is known or there is no room.
     pub(crate) fn insert_established(&self, connection: &Connection, now: Tick) {
         let Inserted::New(_) = self.insert(connection, now) else { return };
-        for event in [super::Event::Accepted, super::Event::Spoken] {
+        for event in [super::Event::Answered, super::Event::Spoken] {
             if let Some(entry) = self.find(&connection.request(), now) {
                 entry.note(event, now);
             }

@@ -12,6 +12,30 @@ test_each_release! {
     each_version_joins_a_cluster_of_the_other,
     #[ignore = "it needs the released binary: tests/run released"]
     a_hot_restart_into_the_release_is_refused,
+    #[ignore = "it needs the released binary: tests/run released"]
+    no_handshake_at_a_published_port_is_lost_in_the_upgrade,
+}
+
+fn no_handshake_at_a_published_port_is_lost_in_the_upgrade(release: &Release) {
+    let plan = overlay_hosts(&[1]).with_kernel_host(0);
+    let plan = plan.with(|plan| plan.kind = perf::lab::overlay::Kind::VethByPacketSockets);
+    let service = published_service(plan.addresses(0)[0], 80, PUBLISHED_PORT);
+    let mut testbed = Testbed::start_binary(&release.binary(), plan.with_toml(&service));
+    serve(testbed.container(0), 80, 0);
+    let client = testbed.host(1).reopen();
+    let port = (testbed.host_address(0), PUBLISHED_PORT);
+    wait_for_server(&client, port);
+    let retransmissions =
+        |testbed: &Testbed<Overlay>| testbed.host(1).sh("nstat -asz TcpExtTCPSynRetrans");
+    let old_count = retransmissions(&testbed);
+    let connections = Repeater::start(move || {
+        thread::sleep(Duration::from_millis(2));
+        drop(open(&client, port));
+    });
+    wait_until("the first connections", || connections.count(|()| true) > 67);
+    testbed.upgrade_from(0, &release.binary());
+    connections.stop();
+    assert_eq!(retransmissions(&testbed), old_count);
 }
 
 fn a_hot_restart_into_the_release_is_refused(release: &Release) {
