@@ -50,10 +50,7 @@ fn a_host_stays_alive_during_a_slow_upgrade_that_fails() {
 fn a_start_without_the_records_of_a_host_rejects_no_connection() {
     let (mut testbed, service) = cluster_with_a_service();
     let mut stream = open(testbed.container(0), service);
-    let state_dir = state_dir(&testbed);
-    wait_until("the service's definition is stored", || {
-        fs::read_to_string(state_dir.join("cluster.json")).unwrap().contains(service.0)
-    });
+    wait_for_stored_view(&testbed, service.0);
     let (_daemon, peer) = restart_without_records(&mut testbed, without_objects);
     let client = testbed.container(0).reopen();
     let new_stream = thread::spawn(move || open(&client, service));
@@ -78,6 +75,7 @@ fn a_start_without_records_keeps_the_published_ports_of_other_hosts() {
     let client = testbed.host(2).reopen();
     let port = (testbed.host_address(0), PUBLISHED_PORT);
     wait_for_server(&client, port);
+    wait_for_stored_view(&testbed, &testbed.host_address(1).to_string());
     let (_daemon, peer) = restart_without_records(&mut testbed, without_peers);
     let attempt = client.connect_tcp(port, Duration::from_millis(300));
     send_signal(peer, Signal::CONT);
@@ -176,6 +174,12 @@ fn restart_without_records(
     send_signal(peer, Signal::STOP);
     let toml = edit(&testbed.configuration(0));
     (Switch::start(testbed.lab(), testbed.host(0), &heddle(), &toml).unwrap(), peer)
+}
+
+/// Waits until the first host has stored a cluster view that contains `text`. It does so once a second.
+fn wait_for_stored_view(testbed: &Testbed<Overlay>, text: &str) {
+    let path = state_dir(testbed).join("cluster.json");
+    wait_until("the view is stored", || fs::read_to_string(&path).unwrap().contains(text));
 }
 
 /// The first host's state directory.
