@@ -1,7 +1,7 @@
 //! Creates the daemon's parts, at a cold start or from the state of a hot restart.
 //!
 //! Both pass one readiness gate. Workers receive no packet until everything that this host knows is in effect: its devices, tables,
-//! DNS names, firewall rules, listeners and keys. Meanwhile packets wait in the kernel, or the old process forwards them. The gate waits
+//! DNS names, firewall rules and any keys that are ready. Meanwhile packets wait in the kernel, or the old process forwards them. The gate waits
 //! for no other host or program.
 
 use std::path::Path;

@@ -54,7 +54,9 @@ impl Switch {
             self.parents.apply(next.model(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
-        if affects_ports {
+        // Packets at the gate do not wait for the work that `open_gate` does afterwards.
+        let is_gate_open = !self.plane.is_gate_closed();
+        if affects_ports && is_gate_open {
             self.plane.follow_ports(&mut self.ports, false)?;
         }
         self.host_network.host.end_handover();
@@ -62,13 +64,13 @@ impl Switch {
             self.host_updater().apply();
         }
         self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
-        if affects_ports {
+        if affects_ports && is_gate_open {
             self.ports.store_queues(&self.plane);
         }
-        if is_first_plan {
-            self.plane.names().wait_for_listeners();
-        } else {
+        if !is_first_plan {
             self.plane.names().follow(all_changes, self.inventory.model());
+        } else if is_gate_open {
+            self.plane.names().wait_for_listeners();
         }
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");

@@ -10,14 +10,20 @@ impl Switch {
         self.plane.close_gate();
     }
 
-    /// Lets the workers receive packets.
+    /// Lets the workers receive packets. Then it does what they can forward without: it takes over flow offload, stores new queues, and
+    /// waits for the DNS listeners.
     pub fn open_gate(&mut self) -> Result<(), SwitchError> {
+        self.plane.recover_offloaded_connections(&self.ports);
         self.plane.recover_acl_flows(&self.ports);
         let incomplete_vnis = self.peers.paths.incomplete_vnis.clone();
         self.recover_service_connections(|vni| {
             vni.is_none_or(|vni| !incomplete_vnis.contains(&vni))
         });
-        Ok(self.plane.open_gate()?)
+        self.plane.open_gate()?;
+        self.plane.follow_ports(&mut self.ports, false)?;
+        self.ports.store_queues(&self.plane);
+        self.plane.names().wait_for_listeners();
+        Ok(())
     }
 
     /// Leaves the previous process's rules in the host's kernel until [`Switch::replace_host_rules`]. They have the published ports of

@@ -70,6 +70,8 @@ impl Plane {
         self.conntrack.tables.import_inherited(self.now().tick());
         if self.is_heir() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
+        }
+        if self.is_heir() && self.conntrack.tables.has_layout_2_source() {
             self.track_inherited_flows(ports);
         }
         let ledger = &self.resources.ledger;

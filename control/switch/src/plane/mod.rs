@@ -216,6 +216,10 @@ impl Plane {
         Ok(self.workers.set_held(true)?)
     }
 
+    pub(crate) const fn is_gate_closed(&self) -> bool {
+        self.is_gate_closed
+    }
+
     pub(crate) const fn close_gate(&mut self) {
         self.is_gate_closed = true;
     }

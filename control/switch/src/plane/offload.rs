@@ -167,14 +167,10 @@ impl FlowOffload {
 }
 
 impl Plane {
-    /// Tracks the connections that the kernel has opened for an old process of release 713f164, whose workers have paused. Replies that
-    /// waited during the pause would otherwise leave untranslated.
+    /// Tracks the connections that the kernel has opened for a process of release 713f164, which forwards no more. Replies that wait in
+    /// the queues would otherwise leave untranslated.
     pub(super) fn track_inherited_flows(&self, ports: &Ports) {
-        let programs = self.resources.offload().loaded();
-        let Some(programs) = programs.filter(|_| self.conntrack.tables.has_layout_2_source())
-        else {
-            return;
-        };
+        let Some(programs) = self.resources.offload().loaded() else { return };
         let tables = self.tables();
         let veths = ports.iter().filter_map(|(_, port)| port::inherited_veth(&tables, port));
         let devices = Devices::new(veths.collect());

@@ -11,6 +11,15 @@ use pipelines::{acl, nat};
 use super::{Plane, Port, Ports};
 
 impl Plane {
+    /// Tracks the connections that still have offloaded flows, unless their table was inherited. Those flows name their backends.
+    pub(crate) fn recover_offloaded_connections(&self, ports: &Ports) {
+        let [is_lost, _] = self.conntrack.tables.are_lost;
+        let [is_needed, _] = self.tables().uses_conntrack();
+        if is_lost && is_needed {
+            self.track_inherited_flows(ports);
+        }
+    }
+
     /// Tracks the open connections of endpoints with an ACL, unless their table was inherited. The rules decide at the next packet.
     pub(crate) fn recover_acl_flows(&mut self, ports: &Ports) {
         let [_, is_lost] = self.conntrack.tables.are_lost;

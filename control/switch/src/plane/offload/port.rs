@@ -78,7 +78,7 @@ pub(super) fn attach(
     Some(offload::Device { port: id, generation, id: device, is_open, counters })
 }
 
-/// A veth as the old process of a hot restart has attached it.
+/// A veth as an earlier process has attached it.
 pub(super) fn inherited_veth(tables: &Tables, port: &Port) -> Option<offload::Device> {
     let Device::Driven { link, .. } = &port.device else { return None };
     (tc_hook(port)? == Hook::Veth).then(|| offload::Device {
