@@ -69,13 +69,20 @@ mod heddle {
 /// Runs the stacks with these numbers one after the other, in one swarm.
 fn compare(driver: Driver, topology: Topology, family: Family, stacks: Range<u64>) {
     let seed = env_number("HEDDLE_SEED", 67);
-    let layout = Layout::generate(topology, family, &mut random_for(!seed, stacks.start));
-    println!("HEDDLE_SEED={seed}, {layout:?}");
-    let swarm = Swarm::start(layout, driver);
+    let layout = || Layout::generate(topology, family, &mut random_for(!seed, stacks.start));
+    println!("HEDDLE_SEED={seed}, {:?}", layout());
+    let mut swarm = Swarm::start(layout(), driver);
     let first = env_number("HEDDLE_STACK", stacks.start);
     let last = env_number("HEDDLE_STACK", stacks.end - 1);
     let mut passed = 0;
     for number in first..=last {
+        if driver == Driver::Overlay && leftovers::has_stack_network(&swarm) {
+            println!(
+                "figure: Docker's overlay has kept a removed network, so the swarm is replaced"
+            );
+            drop(swarm);
+            swarm = Swarm::start(layout(), driver);
+        }
         let started = Instant::now();
         let scenario = Scenario::generate(random_for(seed, number));
         passed += Comparison::run(&swarm, &scenario, &describe_case(seed, number));
