@@ -271,7 +271,7 @@ fn push_verdicts(
             let new_location = Location::lookup(tables, fdb, now, ageing, destination)?;
             if new_location != location {
                 let (port, to) = new_location.port(tables, from.segment)?;
-                if port == from.id || from.port.bars.between(to.bars).is_some() {
+                if port == from.id || from.port.bars.share_group(to.bars) {
                     return None;
                 }
                 (location, egress.port) = (new_location, port);

@@ -158,10 +158,16 @@ impl Bars {
         self.0 | other.0 != 0
     }
 
+    /// Whether the ports share a group. If not, frames may pass between them.
+    #[inline(always)]
+    pub(crate) const fn share_group(self, other: Self) -> bool {
+        self.0 & other.0 & !Self::HOST_PORT.0 != 0
+    }
+
     /// The drop reason for frames between two ports; `None` if they may pass.
     #[inline(always)]
     pub const fn between(self, other: Self) -> Option<Reason> {
-        if self.0 & other.0 & !Self::HOST_PORT.0 == 0 { None } else { self.drop_reason(other) }
+        if self.share_group(other) { self.drop_reason(other) } else { None }
     }
 
     #[cold]
