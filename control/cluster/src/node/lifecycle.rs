@@ -314,6 +314,11 @@ impl LocalNode {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
         self.reconcile_error = failure;
+        self.store_changes();
+    }
+
+    /// Stores the credentials and the view if they have changed.
+    pub(crate) fn store_changes(&mut self) {
         if self.needs_saving {
             let log_error =
                 |error: &Error| tracing::error!(%error, "cannot store the cluster state");

@@ -232,6 +232,8 @@ impl Thread {
             let event_loop = EventLoop::new(resources, events);
             let (queue, queued) = unbounded_channel();
             LocalSet::new().block_on(&runtime, async {
+                // Its tasks must be dropped within the runtime.
+                let mut event_loop = event_loop;
                 let forward_requests = async {
                     while let Some(request) = requests.recv().await {
                         match request {
@@ -245,6 +247,8 @@ impl Thread {
                     () = event_loop.run(credentials, queued) => {}
                     () = forward_requests => {}
                 }
+                // Otherwise the next start would lack the views of the last second.
+                event_loop.local_node.iter_mut().for_each(LocalNode::store_changes);
             });
             // A blocking DNS lookup may still be running.
             runtime.shutdown_background();
@@ -343,7 +347,11 @@ impl EventLoop {
         Self { resources, events, local_node: None, admin_tasks, clone_source: None, reconcile_at }
     }
 
-    async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
+    async fn run(
+        &mut self,
+        credentials: Option<NodeCredentials>,
+        mut jobs: UnboundedReceiver<Job>,
+    ) {
         if let Some(credentials) = credentials {
             match find_clone_source(&credentials, &self.resources.identity).await {
                 Some(original) => {
@@ -356,7 +364,7 @@ impl EventLoop {
         }
         loop {
             tokio::select! {
-                Some(job) = jobs.recv() => job(&mut self).await,
+                Some(job) = jobs.recv() => job(self).await,
                 event = next_event(self.local_node.as_mut()) => self.handle_event(event).await,
                 Some(_) = self.admin_tasks.join_next() => {}
                 () = sleep_until(self.reconcile_at), if self.local_node.is_some() => self.reconcile().await,
