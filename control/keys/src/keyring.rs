@@ -3,6 +3,7 @@
 
 mod epochs;
 mod peer_state;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -106,6 +107,7 @@ struct Context {
     has_address: bool,
     last_conn_id: u64,
     connections: HashMap<ConnectionId, PeerId>,
+    window: window::Window,
     random: Random,
     actions: VecDeque<Action>,
 }
@@ -121,6 +123,7 @@ impl Keyring {
             has_address: false,
             last_conn_id: 0,
             connections: HashMap::new(),
+            window: window::Window::new(),
             random,
             actions: VecDeque::new(),
         };
@@ -210,10 +213,16 @@ impl Keyring {
         for peer in due_peers {
             self.update_peer(peer, now, PeerState::handle_timeout);
         }
+        while self.cx.window.next_start().is_some_and(|time| time <= now)
+            && let Some(peer) = self.cx.window.waiting.pop_front()
+        {
+            self.update_peer(peer, now, PeerState::end_wait);
+        }
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Duration> {
-        self.timers.first().map(|(due, _)| *due)
+        let timer = self.timers.first().map(|(due, _)| *due).filter(|due| *due != Duration::MAX);
+        timer.into_iter().chain(self.cx.window.next_start()).min()
     }
 
     pub(crate) fn next_action(&mut self) -> Option<Action> {
@@ -288,6 +297,7 @@ impl Context {
     fn connect(&mut self, peer: Peer) -> ConnectionId {
         let conn = self.next_connection_id();
         self.connections.insert(conn, peer.id);
+        self.window.on_connecting(conn, self.now);
         self.actions.push_back(Action::Connect(conn, peer));
         conn
     }
@@ -295,6 +305,7 @@ impl Context {
     /// Closes a connection. Later messages on it are ignored.
     fn close(&mut self, conn: ConnectionId) {
         self.connections.remove(&conn);
+        self.window.on_closed(conn, self.now);
         self.actions.push_back(Action::Close(conn));
     }
 

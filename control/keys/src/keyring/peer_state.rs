@@ -33,6 +33,8 @@ pub(super) struct PeerState {
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
     rekey_at: Duration,
+    /// Whether an exchange is due, and waits for room in the [window](super::window).
+    is_waiting: bool,
     failures: Failures,
     /// Whether to use ESP in UDP, because plain ESP got no replies.
     needs_udp: bool,
@@ -92,7 +94,15 @@ impl PeerState {
     /// A peer without SAs. The first exchange begins at `start`.
     pub(super) fn new(peer: Peer, start: Duration) -> Self {
         let (epochs, failures) = Default::default();
-        Self { peer, epochs, exchange: None, rekey_at: start, failures, needs_udp: false }
+        Self {
+            peer,
+            epochs,
+            exchange: None,
+            rekey_at: start,
+            is_waiting: false,
+            failures,
+            needs_udp: false,
+        }
     }
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
@@ -112,7 +122,8 @@ impl PeerState {
     }
 
     pub(super) fn next_timeout(&self) -> Duration {
-        let deadline = self.exchange.as_ref().map_or(self.rekey_at, |exchange| exchange.expires_at);
+        let start = if self.is_waiting { Duration::MAX } else { self.rekey_at };
+        let deadline = self.exchange.as_ref().map_or(start, |exchange| exchange.expires_at);
         self.epochs.next_timeout().map_or(deadline, |due| due.min(deadline))
     }
 
@@ -145,6 +156,7 @@ impl PeerState {
                 return cx.close(conn);
             }
             self.close_exchange(cx);
+            cx.window.on_connected(conn, cx.now);
             self.exchange = Some(self.new_exchange(conn, Phase::Authenticated(secret), cx));
         } else if let Some(exchange) = self.exchange.take_if(is_active) {
             self.advance_exchange(exchange, event, cx);
@@ -162,6 +174,7 @@ impl PeerState {
             Message::Installed { spis: self.epochs.inbound_spis(conn), sending: tx_spi };
         let phase = match (phase, event) {
             (_, Connected(secret)) => {
+                cx.window.on_connected(conn, cx.now);
                 send(Message::Propose(local));
                 Phase::Proposed(secret)
             }
@@ -280,8 +293,19 @@ impl PeerState {
             Some(exchange) if exchange.expires_at <= cx.now => {
                 self.abort_exchange(KeyExchangeError::Silent, cx)
             }
-            None if self.rekey_at <= cx.now => self.start_exchange(cx),
+            None if self.rekey_at <= cx.now && !self.is_waiting => {
+                self.is_waiting = true;
+                cx.window.waiting.push_back(self.peer.id);
+            }
             _ => {}
+        }
+    }
+
+    /// Starts the exchange that has waited, unless the peer has started one meanwhile.
+    pub(super) fn end_wait(&mut self, cx: &mut Context) {
+        self.is_waiting = false;
+        if self.exchange.is_none() && self.rekey_at <= cx.now {
+            self.start_exchange(cx);
         }
     }
 
