@@ -150,7 +150,8 @@ fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) ->
 }
 
 fn has_global_ipv6(outside: &Outside) -> bool {
-    let if_inet6 = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
+    let if_inet6 = fs::read("/proc/thread-self/net/if_inet6").unwrap_or_default();
+    let if_inet6 = String::from_utf8_lossy(&if_inet6);
     if_inet6.lines().any(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         matches!(columns[..], [_, _, _, "00", _, device] if device != outside.device && !device.starts_with(&outside.device_prefix()))

@@ -49,6 +49,9 @@ pub fn prepare_device(name: &str) {
     let _ = forwarding::set_device_sysctl(false, name, "accept_ra", "0");
 }
 
+/// The routes of this many devices are added again instead of being looked for. The kernel visits every route of a table for a dump.
+const MAX_DEVICES_WITHOUT_DUMP: usize = 64;
+
 impl Devices {
     /// Configures the devices that exist. A failure of one does not stop the others.
     pub(crate) fn configure(
@@ -72,8 +75,10 @@ impl Devices {
             self.remove_marked_routes(&mut netlink, desired, &links, &ips_by_link)?;
         }
         let mut route_counts = RouteCounts::new();
-        for route in netlink.host_routes()? {
-            *route_counts.entry((route.device, route.prefix)).or_default() += 1;
+        if desired.len() > MAX_DEVICES_WITHOUT_DUMP {
+            for route in netlink.static_routes()? {
+                *route_counts.entry((route.device, route.prefix)).or_default() += 1;
+            }
         }
         let (mut previous, mut result) = (std::mem::take(&mut self.applied), Ok(()));
         for (device, link) in

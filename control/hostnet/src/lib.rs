@@ -16,6 +16,7 @@
 //! | `host` | applies and maintains all of these |
 #![forbid(unsafe_code)]
 
+mod cleanup;
 mod devices;
 pub mod firewall;
 mod forwarding;

@@ -2,6 +2,7 @@
 //! IP addresses and routes, and removes any others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -24,12 +25,14 @@ pub(crate) fn restore_link(netlink: &mut Netlink, setup: &Setup) -> Result<Optio
     Ok(Some(link.index))
 }
 
-/// Applies the addresses and routes of one IP version.
+/// Applies the addresses and routes of one IP version. `applied_routes` holds those of the last successful call, which saves a dump of
+/// the main table.
 pub(crate) fn configure_ip(
     netlink: &mut Netlink,
     index: u32,
     setup: &Setup,
     is_v4: bool,
+    applied_routes: &mut Option<BTreeSet<Prefix>>,
 ) -> Result<(), Error> {
     let is_managed = |(address, _): &Prefix| match address {
         IpAddr::V4(_) => is_v4,
@@ -43,21 +46,38 @@ pub(crate) fn configure_ip(
     for address in addresses.difference(&existing) {
         netlink.add_address(index, *address)?;
     }
-    // List routes after changing addresses: the kernel deletes a route when its source address is removed.
-    let old_routes = netlink.host_routes()?.into_iter();
-    let old_routes = old_routes.filter(|route| route.device == Some(index) && route.has_gateway);
-    let old_routes: BTreeSet<_> = old_routes.map(|route| route.prefix).filter(is_managed).collect();
+    let old_routes = match applied_routes.take() {
+        Some(routes) => routes,
+        None => {
+            let routes =
+                netlink.routes_through(index)?.into_iter().filter(|route| route.has_gateway);
+            routes.map(|route| route.prefix).filter(is_managed).collect()
+        }
+    };
     for prefix in old_routes.iter().filter(|prefix| !routes.contains_key(prefix)) {
         netlink.remove_route(*prefix, index)?;
     }
-    let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
+    let Some(transit) = setup.transit(is_v4) else {
+        *applied_routes = Some(BTreeSet::new());
+        return Ok(());
+    };
     // A permanent neighbour entry keeps offloaded flows working while heddle is down and cannot answer ARP.
     netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
-    let missing_routes = routes.into_iter().filter(|(prefix, _)| !old_routes.contains(prefix));
-    let results = missing_routes
-        .map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
+    // Old routes are added too: another program may have removed one, and the kernel deletes a route with its source address.
+    let results = routes.iter().map(|(to, source)| {
+        match netlink.add_route_from(*to, (transit.heddle, index), *source) {
+            Err(error) if old_routes.contains(to) && is_duplicate(&error) => Ok(()),
+            result => result,
+        }
+    });
     // A refused route does not stop the others.
-    results.fold(Ok(()), Result::and)
+    results.fold(Ok(()), Result::and)?;
+    *applied_routes = Some(routes.into_keys().collect());
+    Ok(())
+}
+
+fn is_duplicate(error: &Error) -> bool {
+    matches!(error, Error::Refused { source, .. } if source.kind() == ErrorKind::AlreadyExists)
 }
 
 /// The link's desired addresses, and its routes with their source addresses.

@@ -1,12 +1,16 @@
 //! Chooses the subnets that the host gets a route to. A route must be unambiguous and must not break the host's own connectivity. Existing
 //! wider, narrower or policy routes do not count as conflicts, because the longest prefix decides.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod main_table;
+
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netdev::netlink::{self, Netlink};
+use netdev::netlink;
 use thiserror::Error;
+
+pub(crate) use main_table::MainTable;
 
 /// A subnet that is a candidate for a host route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,27 +55,7 @@ pub fn foreign_prefixes(
     is_own: impl Fn(&str) -> bool,
     candidates: Option<&[Candidate]>,
 ) -> Result<Vec<IpNet>, netlink::Error> {
-    let mut netlink = Netlink::open()?;
-    let own_links = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
-    let own_ifindexes: BTreeSet<_> = own_links.map(|link| link.index).collect();
-    let prefixes: Option<BTreeSet<_>> =
-        candidates.map(|candidates| candidates.iter().map(|candidate| candidate.prefix).collect());
-    // The two half-default routes and 2000::/3, with which VPN clients override the default route, are not conflicts.
-    let is_conflict = |route: &IpNet| match &prefixes {
-        Some(prefixes) => prefixes.contains(route),
-        None => route.prefix_len() > if route.addr().is_ipv4() { 1 } else { 3 },
-    };
-    let (mut conflicts, mut next_hops) = (Vec::new(), BTreeSet::new());
-    for (route, next_hop) in netlink.main_routes()? {
-        if route.device.is_none_or(|index| !own_ifindexes.contains(&index)) {
-            conflicts.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(is_conflict));
-            next_hops.extend(next_hop);
-        }
-    }
-    let addresses =
-        netlink.all_addresses()?.into_iter().filter(|(index, _)| !own_ifindexes.contains(index));
-    conflicts.extend(addresses.map(|(_, (address, _))| address).chain(next_hops).map(IpNet::from));
-    Ok(conflicts)
+    MainTable::default().foreign_prefixes(is_own, candidates)
 }
 
 /// Chooses which `candidates` get a route. If two overlap, one that is in `previous` wins, so that its connections continue; otherwise the

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use config::GatewayMode;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
-use netdev::netlink::conntrack::Entry;
+use netdev::netlink::conntrack::{Entry, Selection};
 use netdev::netlink::nftables::status;
 
 use crate::{Forward, Networks, Setup};
@@ -25,8 +25,6 @@ pub(crate) struct Changes {
     pub proxy_ports: BTreeSet<u16>,
     /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the old connections.
     pub released_ips: BTreeSet<IpAddr>,
-    /// Whether a released address is about to be reused.
-    pub has_reused_ip: bool,
     /// Subnets whose route was removed, and may be given to another network.
     pub removed_subnets: Vec<IpNet>,
 }
@@ -42,8 +40,22 @@ impl Changes {
         !self.rules && self.released_ips.is_empty() && self.removed_subnets.is_empty()
     }
 
-    pub(crate) fn has_reassignment(&self) -> bool {
-        self.has_reused_ip || !self.removed_subnets.is_empty()
+    /// Selections that together include every stale entry.
+    pub(crate) fn selections(&self) -> Vec<Selection> {
+        if self.rules || !self.removed_subnets.is_empty() {
+            return vec![Selection::All];
+        }
+        let mut selections = Vec::new();
+        for address in &self.released_ips {
+            match *address {
+                IpAddr::V4(ip) => {
+                    selections.extend([Selection::Initiator(ip), Selection::Responder(ip)])
+                }
+                IpAddr::V6(_) => selections.push(Selection::Ipv6),
+            }
+        }
+        selections.dedup();
+        selections
     }
 }
 

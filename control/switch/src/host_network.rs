@@ -96,6 +96,11 @@ impl HostNetwork {
         self.host.flush_conntrack();
     }
 
+    /// Whether the kernel's conntrack entries of an address's previous owner are still being deleted.
+    pub fn is_releasing(&mut self, address: IpAddr) -> bool {
+        self.host.is_releasing(address)
+    }
+
     /// Undoes heddle's changes to the host.
     pub fn close(&mut self) {
         self.host.close();

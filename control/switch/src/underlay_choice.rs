@@ -33,7 +33,7 @@ impl DataPath {
         if !is_routable(address) {
             return None;
         }
-        let mut host = HostLinks::query();
+        let Some(mut host) = HostLinks::query() else { return previous.cloned() };
         let local = if host.index_with(address).is_some() {
             Some(address)
         } else if previous.is_some_and(|old| old.address == address && !old.is_behind_nat()) {
@@ -56,8 +56,16 @@ pub fn choose(configured: &Underlay, path: Option<&DataPath>, current: Option<&s
     if configured.named_device().is_some() {
         return underlay;
     }
-    let mut host = HostLinks::query();
     let path = path.filter(|_| configured.address.is_none());
+    let Some(mut host) = HostLinks::query() else {
+        // The default route's device is no substitute: it may lead to a public network.
+        let device = current.or(path.and_then(|path| path.device.as_deref()));
+        underlay.device = device.unwrap_or_default().to_owned();
+        underlay.address = configured.address.or(path.and_then(|path| path.local));
+        let public_address = path.filter(|path| path.is_behind_nat()).map(|path| path.address);
+        underlay.advertise = configured.advertise.or(public_address);
+        return underlay;
+    };
     let addresses = path.into_iter().flat_map(|path| [Some(path.address), path.local]).flatten();
     let mut addresses = configured.address.into_iter().chain(addresses);
     let address = addresses.find(|address| host.index_with(*address).is_some());
@@ -97,8 +105,10 @@ impl Watcher {
         let Ok(mut netlink) = Netlink::open() else { return false };
         let devices = DEFAULT_ROUTE_PROBES.map(|probe| route_device(&mut netlink, probe));
         let mut has_changed = std::mem::replace(&mut self.default_devices, devices) != devices;
-        if std::mem::take(&mut self.has_link_events) {
-            let addresses = routable_addresses(&mut netlink);
+        if self.has_link_events
+            && let Some(addresses) = routable_addresses(&mut netlink)
+        {
+            self.has_link_events = false;
             has_changed |= addresses != self.addresses;
             self.addresses = addresses;
         }
@@ -106,17 +116,17 @@ impl Watcher {
     }
 }
 
-/// Queries of the host's devices. A failed query finds nothing.
+/// Queries of the host's devices.
 struct HostLinks {
-    netlink: Option<Netlink>,
+    netlink: Netlink,
     /// The routable addresses, each with the index of its device.
     addresses: Vec<(u32, IpAddr)>,
 }
 
 impl HostLinks {
-    fn query() -> Self {
-        let mut netlink = Netlink::open().ok();
-        Self { addresses: netlink.as_mut().map(routable_addresses).unwrap_or_default(), netlink }
+    fn query() -> Option<Self> {
+        let mut netlink = Netlink::open().ok()?;
+        Some(Self { addresses: routable_addresses(&mut netlink)?, netlink })
     }
 
     fn index_with(&self, address: IpAddr) -> Option<u32> {
@@ -127,13 +137,13 @@ impl HostLinks {
     fn device_with(&mut self, address: IpAddr) -> Option<String> {
         const LOOPBACK_INDEX: u32 = 1;
         let index = self.index_with(address).filter(|index| *index != LOOPBACK_INDEX)?;
-        let link = self.netlink.as_mut()?.link_at(index).ok()??;
+        let link = self.netlink.link_at(index).ok()??;
         (link.kind.as_deref() != Some("dummy")).then_some(link.name)
     }
 
     /// The device of the default route. The IP version of `like` is tried first, or else IPv4.
     fn default_device(&mut self, like: Option<IpAddr>) -> Option<String> {
-        let netlink = self.netlink.as_mut()?;
+        let netlink = &mut self.netlink;
         let mut probes = DEFAULT_ROUTE_PROBES;
         if like.is_some_and(|address| address.is_ipv6()) {
             probes.reverse();
@@ -144,7 +154,7 @@ impl HostLinks {
 
     /// A device's first address of the IP version of `like`.
     fn first_address(&self, device: &str, like: IpAddr) -> Option<IpAddr> {
-        let index = self.netlink.as_ref()?.index_of(device)?;
+        let index = self.netlink.index_of(device)?;
         let addresses = self.addresses.iter().filter(|(device, _)| *device == index);
         addresses.map(|(_, address)| *address).find(|ip| ip.is_ipv4() == like.is_ipv4())
     }
@@ -155,9 +165,9 @@ fn route_device(netlink: &mut Netlink, destination: IpAddr) -> Option<u32> {
     netlink.route(destination, None).ok()?.ok()?.hops.iter().map(|hop| hop.device).min()
 }
 
-fn routable_addresses(netlink: &mut Netlink) -> Vec<(u32, IpAddr)> {
-    let addresses = netlink.all_addresses().unwrap_or_default().into_iter();
-    addresses.map(|(index, (ip, _))| (index, ip)).filter(|(_, ip)| is_routable(*ip)).collect()
+fn routable_addresses(netlink: &mut Netlink) -> Option<Vec<(u32, IpAddr)>> {
+    let addresses = netlink.all_addresses().ok()?.into_iter().map(|(index, (ip, _))| (index, ip));
+    Some(addresses.filter(|(_, ip)| is_routable(*ip)).collect())
 }
 
 fn is_routable(address: IpAddr) -> bool {

@@ -69,6 +69,12 @@ pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> 
     unsafe { set(socket, libc::IPPROTO_ICMPV6, ICMPV6_FILTER, &blocked_types) }
 }
 
+/// Sets whether a netlink socket's requests are validated strictly. Only then does the kernel apply the filters of a route dump.
+pub(crate) fn set_strict_check(socket: impl AsFd, is_on: bool) -> Result<(), Errno> {
+    // SAFETY: the option is a plain integer.
+    unsafe { set(socket, libc::SOL_NETLINK, libc::NETLINK_GET_STRICT_CHK, &c_int::from(is_on)) }
+}
+
 /// The level of raw sockets' options (`linux/socket.h`).
 const SOL_RAW: c_int = 255;
 /// The options that filter message types (`linux/icmp.h`, `linux/icmpv6.h`).

@@ -144,7 +144,7 @@ fn disabled_forwarding(version: Version, device: &str) -> Option<String> {
 }
 
 fn is_local(address: IpAddr) -> Result<bool, Error> {
-    let routes = Netlink::open()?.host_routes()?.into_iter().filter(|route| route.is_local);
+    let routes = Netlink::open()?.local_routes()?.into_iter().filter(|route| route.is_local);
     let mut prefixes = routes.flat_map(|route| ipnet::IpNet::new(route.prefix.0, route.prefix.1));
     Ok(prefixes.any(|prefix| prefix.contains(&address)))
 }

@@ -14,15 +14,16 @@ use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
 use ipnet::IpNet;
 use netdev::netlink::Netlink;
+use netdev::netlink::address::Prefix;
 use netdev::netlink::nftables::Nftables;
 use netdev::netlink::paths::{Monitor, RouteEvents};
 
 use crate::devices::{Devices, Error};
 use crate::firewall::{Access, Watcher};
 use crate::record::Record;
-use crate::routes::{self, Candidate, Choice, Conflict};
+use crate::routes::{self, Candidate, Choice, Conflict, MainTable};
 use crate::ruleset::TableWithSets;
-use crate::{Forward, Networks, Setup, forwarding, link, stale};
+use crate::{Forward, Networks, Setup, forwarding, link};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF_FACTOR: u32 = 10;
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const IP_VERSIONS: [bool; 2] = [true, false];
+const LIST_ROUTES_STEP: &str = "list the host's routes";
 
 /// Configures the host's kernel for heddle. Failures are logged and retried: networks
 /// keep working without the host.
@@ -52,14 +54,16 @@ pub struct Host {
     docker_bridges: Vec<String>,
     /// The ifindex of the shared link, heddle's TAP to the host's kernel.
     link_ifindex: Option<u32>,
+    /// The routes through the shared link, for IPv4 and IPv6; `None` if they must be read from the kernel.
+    link_routes: [Option<BTreeSet<Prefix>>; 2],
     /// The tables as they were installed, by name.
     tables: BTreeMap<String, TableWithSets>,
     /// The nftables generation at the last check of the tables.
     nft_generation: Option<u32>,
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
-    stale: stale::Changes,
-    conntrack: conntrack::Dumper,
+    main_table: MainTable,
+    cleanup: conntrack::Cleanup,
     /// Maintains heddle's allow rules in iptables and firewalld.
     firewall_watcher: Watcher,
     /// The last error of each step that is failing.
@@ -126,11 +130,18 @@ impl Host {
         let is_own_device = |name: &str| name == device || self.own_devices.contains(name);
         let foreign_routes = match candidates {
             [] => Ok(Vec::new()),
-            _ => routes::foreign_prefixes(is_own_device, Some(candidates)),
+            _ => self.main_table.foreign_prefixes(is_own_device, Some(candidates)),
         };
-        let foreign_routes =
-            self.log_result("list the host's routes", foreign_routes).unwrap_or_default();
-        let choice = routes::choose(candidates, &self.record.routed, &foreign_routes, peers);
+        let choice = match self.log_result(LIST_ROUTES_STEP, foreign_routes) {
+            Some(foreign) => routes::choose(candidates, &self.record.routed, &foreign, peers),
+            None => {
+                // A new route might hide one of the host's, so it waits for the next attempt.
+                let routed = &self.record.routed;
+                let mut candidates = candidates.to_vec();
+                candidates.retain(|old| routed.get(&old.prefix) == Some(&old.network));
+                routes::choose(&candidates, routed, &[], peers)
+            }
+        };
         for (subnet, conflict) in &choice.conflicts {
             if self.route_choice.conflicts.get(subnet) != Some(conflict) {
                 let Candidate { network, prefix } = subnet;
@@ -147,10 +158,12 @@ impl Host {
         if self.record.routed != choice.routed {
             self.devices.own_subnets.extend(choice.routed.keys());
             let old_routes = std::mem::replace(&mut self.record.routed, choice.routed.clone());
-            let removed_routes = old_routes
-                .into_iter()
-                .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
-            self.stale.removed_subnets.extend(removed_routes.map(|(prefix, _)| prefix));
+            for subnet in subnets_missing_from(&choice.routed, &old_routes) {
+                self.cleanup.release_subnet(subnet);
+            }
+            for subnet in subnets_missing_from(&old_routes, &choice.routed) {
+                self.cleanup.reuse_subnet(subnet);
+            }
             self.save_record();
         }
         std::mem::replace(&mut self.route_choice, choice).routed != self.route_choice.routed
@@ -178,24 +191,21 @@ impl Host {
                 (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
             });
         let (old, new) = (&self.networks.forwards, &networks.forwards);
-        let only_withdraws = only_ports_change && extra_forwards(old, new).is_some();
         let is_tcp = |port: &&Forward| port.publication.protocol == TCP;
         let only_adds_tcp = only_ports_change
             && extra_forwards(new, old).is_some_and(|added| added.iter().all(is_tcp));
         // Skip the conntrack dump, which takes over 10 ms, if only TCP ports are added: they make no existing entry stale.
-        let needs_no_pass = only_adds_tcp && !self.stale.rules && self.verify_kernel();
-        if !only_withdraws {
-            self.finish_background_pass();
-        }
+        let needs_no_pass =
+            only_adds_tcp && !self.cleanup.for_rules.queued.rules && self.verify_kernel();
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
             self.devices.invalidate();
         }
-        self.setup.iter().chain([&setup]).for_each(|setup| self.stale.record_targets(setup));
         self.firewall_watcher.set_access(Access::from_setup(&setup, &networks), &networks);
         self.setup = Some(setup);
+        self.record_targets();
         self.replace_networks(networks);
-        if needs_no_pass && self.stale.rules {
-            self.stale.rules = !self.was_only_commit();
+        if needs_no_pass && self.cleanup.for_rules.queued.rules {
+            self.cleanup.for_rules.queued.rules = !self.was_only_commit();
         }
         if !is_same_link {
             self.configure_link();
@@ -212,27 +222,18 @@ impl Host {
         self.apply_networks(setup, networks);
     }
 
-    /// Installs the rules for `networks`, and deletes the conntrack entries of published ports that were removed or
-    /// changed. Otherwise their next packets would be translated to addresses that may have been reassigned.
+    /// Installs the rules for `networks`, and deletes the conntrack entries of published ports that were removed or changed.
     fn replace_networks(&mut self, networks: Networks) {
-        let old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
+        self.cleanup.rules.set(self.setup.clone().unwrap_or_default(), networks.clone());
+        let mut old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
         let forward_key = |Forward { publication, .. }: &Forward| {
             (publication.protocol, *publication.ports.start(), publication.address)
         };
         let new_forwards: BTreeMap<_, _> =
             self.networks.forwards.iter().map(|port| (forward_key(port), port)).collect();
-        self.stale.old_forwards.extend(
-            old_forwards
-                .into_iter()
-                .filter(|old| new_forwards.get(&forward_key(old)) != Some(&old)),
-        );
+        old_forwards.retain(|old| new_forwards.get(&forward_key(old)) != Some(&old));
         self.configure_kernel();
-        self.stale.rules |= !self.stale.old_forwards.is_empty();
-        if self.stale.old_forwards.iter().any(|old| old.publication.protocol != TCP) {
-            // Delete non-TCP entries now; the next conntrack pass catches those of packets that were in flight. TCP entries stay until that
-            // pass, because the resets sent to their clients still need them.
-            self.delete_stale(|entry| entry.protocol != TCP);
-        }
+        self.cleanup.withdraw_forwards(old_forwards);
     }
 
     /// Stops maintaining the host's configuration without removing it. Used while heddle lacks its device, which another instance may own.
@@ -258,8 +259,7 @@ impl Host {
     pub fn close(&mut self) {
         self.release();
         self.set_route_choice(Choice::default());
-        self.end_handover();
-        self.finish_background_pass();
+        self.flush_conntrack();
         self.firewall_watcher.close();
     }
 
@@ -273,6 +273,7 @@ impl Host {
     pub fn renew(&mut self) {
         if self.setup.is_some() {
             self.tables.values_mut().for_each(|rules| rules.table.chains.clear());
+            self.link_routes = Default::default();
             self.devices.invalidate();
             self.configure_kernel();
             self.configure_link();
@@ -285,6 +286,7 @@ impl Host {
         if self.next_maintenance.is_some_and(|next| now < next) {
             return false;
         }
+        self.main_table.read_events();
         let (link_changed, routes_changed) = self.poll_events();
         let is_due = self.next_check.is_none_or(|next| now >= next);
         if is_due {
@@ -308,7 +310,7 @@ impl Host {
         }
         self.clean_conntrack(Instant::now());
         self.next_maintenance = Some(Instant::now() + backoff_after(now.elapsed()));
-        routes_changed
+        routes_changed || is_due && self.step_errors.contains_key(LIST_ROUTES_STEP)
     }
 
     /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether relevant routes may have.
@@ -325,7 +327,7 @@ impl Host {
         let subnets = || routed.keys().chain(conflicts.keys().map(|subnet| &subnet.prefix));
         let is_relevant = |route: IpNet| {
             subnets().any(|subnet| routes::overlaps(*subnet, route))
-                || self.stale.old_dnat_ips.contains(&route.addr())
+                || self.cleanup.for_rules.queued.old_dnat_ips.contains(&route.addr())
         };
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
@@ -344,13 +346,14 @@ impl Host {
         let result = self.devices.configure(&self.networks.devices, has_rules);
         self.log_result("configure the networks' devices", result);
         let Some(setup) = &self.setup else { return };
-        let configure = |index: &mut Option<u32>| -> Result<(), Error> {
+        let [v4_routes, v6_routes] = &mut self.link_routes;
+        let mut configure = |index: &mut Option<u32>| -> Result<(), Error> {
             let mut netlink = Netlink::open()?;
             *index = link::restore_link(&mut netlink, setup)?;
             let Some(index) = *index else { return Ok(()) };
             let localnet_result = forwarding::enable_route_localnet(&setup.device);
-            let [v4, v6] =
-                IP_VERSIONS.map(|is_v4| link::configure_ip(&mut netlink, index, setup, is_v4));
+            let v4 = link::configure_ip(&mut netlink, index, setup, true, v4_routes);
+            let v6 = link::configure_ip(&mut netlink, index, setup, false, v6_routes);
             v4.and(v6)?;
             Ok(localnet_result?)
         };
@@ -386,6 +389,15 @@ fn extra_forwards<'f>(all: &'f [Forward], part: &[Forward]) -> Option<Vec<&'f Fo
     let mut part = part.iter().peekable();
     let surplus = all.iter().filter(|port| part.next_if_eq(port).is_none()).collect();
     part.peek().is_none().then_some(surplus)
+}
+
+/// The subnets of `routes` that `others` does not route to the same network.
+fn subnets_missing_from(
+    others: &BTreeMap<IpNet, String>,
+    routes: &BTreeMap<IpNet, String>,
+) -> impl Iterator<Item = IpNet> {
+    let missing = routes.iter().filter(|(subnet, network)| others.get(subnet) != Some(network));
+    missing.map(|(subnet, _)| *subnet)
 }
 
 fn backoff_after(pass: Duration) -> Duration {

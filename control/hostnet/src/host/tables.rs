@@ -134,7 +134,7 @@ impl Host {
                 if is_new {
                     tracing::info!("nftables table `inet {}` installed", table.name);
                 }
-                self.stale.rules = true;
+                self.cleanup.for_rules.queued.rules = true;
                 self.tables.insert(table.name.clone(), rules);
             }
         }

@@ -249,7 +249,8 @@ fn teardown(api: &Path, container: &Container) -> Result<Value> {
 
 /// The container's DNS search domains: `dns.podman` and the host's. Podman omits the host's domains once a network supplies any.
 fn search_domains() -> Vec<String> {
-    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let text = fs::read("/etc/resolv.conf").unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
     let host_domains = text.lines().rev().find_map(|line| line.strip_prefix("search"));
     let host_domains = host_domains.unwrap_or_default().split_whitespace();
     // Omit the domain `.`, which Podman would interpret as a request for no search domains at all.

@@ -198,13 +198,19 @@ impl PortResources {
             Err(error) if error.is_not_found() => return Ok(()),
             netns => netns?,
         };
-        // The namespace is empty if only `lo` is left.
-        if netns.run(|| Netlink::open()?.links())??.len() <= 1 {
+        let links = netns.run(|| Netlink::open()?.links())??;
+        if links.iter().all(|link| BUILT_IN_DEVICES.contains(&&*link.name)) {
             Netns::remove(self.offload.netns_name())?;
         }
         Ok(())
     }
 }
+
+/// The devices that the kernel creates in every namespace: `lo`, and the fallback devices of the tunnel modules that are loaded.
+const BUILT_IN_DEVICES: [&str; 10] = [
+    "lo", "tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "ip6tnl0",
+    "ip6gre0",
+];
 
 /// The pin directory of the heddle instance with this `host.netns`. It may not exist.
 pub(super) fn pin_directory(owner: &str) -> PathBuf {

@@ -1,6 +1,6 @@
 //! Finds, lists, adds and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
@@ -23,6 +23,11 @@ const CTA_NAT_SRC: u16 = 6;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
+const CTA_FILTER: u16 = 25;
+/// The fields of a tuple that a filter compares (`CTA_FILTER_F_*`, `net/netfilter/nf_internals.h`).
+const FILTER_SOURCE: u32 = 1;
+const FILTER_PROTOCOL: u32 = 1 << 3;
+const FILTER_DESTINATION_PORT: u32 = 1 << 5;
 /// The conntrack status bits of an established connection: `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
 const STATUS_ESTABLISHED: u32 = 0b1110;
 
@@ -41,6 +46,51 @@ pub struct Entry {
     pub reply: [SocketAddr; 2],
     /// The entry's [`status`](super::nftables::status) bits.
     pub status: u32,
+}
+
+/// The entries that the kernel includes in a dump. It visits all others too, but that is much faster than sending them.
+///
+/// There is no selection by IPv6 address, because many kernels invert that comparison (`ctnetlink_filter_match_tuple`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Selection {
+    /// Every entry.
+    All,
+    /// Every IPv6 entry.
+    Ipv6,
+    /// The connections that this address has opened.
+    Initiator(Ipv4Addr),
+    /// The connections whose replies come from this address.
+    Responder(Ipv4Addr),
+    /// The IPv4 connections with this protocol and this original destination port.
+    Ipv4Port(u8, u16),
+}
+
+impl Selection {
+    fn to_request(self) -> Message {
+        let source = |address: Ipv4Addr| nested(1, &[attribute(1, &address.octets())]);
+        let (direction, fields, values) = match self {
+            Self::All => return Message::new(CT_GET, ANY_FAMILY, vec![]),
+            Self::Ipv6 => return Message::new(CT_GET, nfproto(false), vec![]),
+            Self::Initiator(address) => (CTA_TUPLE_ORIG, FILTER_SOURCE, source(address)),
+            Self::Responder(address) => (CTA_TUPLE_REPLY, FILTER_SOURCE, source(address)),
+            Self::Ipv4Port(protocol, port) => {
+                let values = [attribute(1, &[protocol]), attribute(3, &port.to_be_bytes())];
+                (CTA_TUPLE_ORIG, FILTER_PROTOCOL | FILTER_DESTINATION_PORT, nested(2, &values))
+            }
+        };
+        // A direction's flags have the same attribute type as its tuple, and are in host byte order.
+        let filter = nested(CTA_FILTER, &[attribute(direction, &fields.to_ne_bytes())]);
+        Message::new(CT_GET, nfproto(true), [nested(direction, &[values]), filter].concat())
+    }
+}
+
+/// An entry from a dump, which [`Conntrack::delete`] can identify.
+#[derive(Debug)]
+pub struct ListedEntry {
+    /// The connection.
+    pub entry: Entry,
+    delete_request: Message,
 }
 
 impl Conntrack {
@@ -90,19 +140,33 @@ impl Conntrack {
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no conntrack.
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
-        let context = Context { operation: "update", device: "the conntrack table" };
-        let mut deletions = Vec::new();
-        let dump_request = Message::new(CT_GET, ANY_FAMILY, vec![]);
-        self.0.request(context, dump_request, NLM_F_DUMP, &mut |message| {
-            if parse_entry(Attributes(&message.attributes)).is_some_and(|entry| !keep(&entry)) {
-                deletions.push(delete_request(&message));
+        let entries = self.list(Selection::All, |entry| !keep(entry))?;
+        let count = entries.len();
+        entries.into_iter().try_for_each(|entry| self.delete(entry))?;
+        Ok(count)
+    }
+
+    /// The entries of `selection` that `is_wanted` accepts.
+    pub fn list(
+        &mut self,
+        selection: Selection,
+        mut is_wanted: impl FnMut(&Entry) -> bool,
+    ) -> Result<Vec<ListedEntry>, Error> {
+        let context = Context { operation: "list", device: "the conntrack table" };
+        let mut entries = Vec::new();
+        self.0.request(context, selection.to_request(), NLM_F_DUMP, &mut |message| {
+            if let Some(entry) = parse_entry(Attributes(&message.attributes)).filter(&mut is_wanted)
+            {
+                entries.push(ListedEntry { entry, delete_request: delete_request(&message) });
             }
         })?;
-        let count = deletions.len();
-        for delete_request in deletions {
-            ignore_errnos(&[Errno::NOENT], self.0.query(context, delete_request).map(drop))?;
-        }
-        Ok(count)
+        Ok(entries)
+    }
+
+    /// Deletes an entry, unless it has ended meanwhile.
+    pub fn delete(&mut self, entry: ListedEntry) -> Result<(), Error> {
+        let context = Context { operation: "update", device: "the conntrack table" };
+        ignore_errnos(&[Errno::NOENT], self.0.modify(context, entry.delete_request, 0))
     }
 }
 

@@ -2,17 +2,19 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::AddressFamily;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage::{DelRoute, NewRoute};
 use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rustix::io::Errno;
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::{Prefix, route_message};
+use super::mark_route::MARK_TABLE;
 use super::route::to_ip_addr;
-use super::{Error, Netlink, ignore_errnos, paths};
+use super::route_dump::{DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, RouteFilter};
+use super::{Error, Netlink, decode_messages, ignore_errnos, paths};
 
 /// A unicast or local route of any table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,18 +29,72 @@ pub struct HostRoute {
     pub is_local: bool,
 }
 
+/// A subscription to the routes that are added to the main table.
+#[derive(Debug)]
+pub struct MainRouteMonitor(Netlink);
+
+impl MainRouteMonitor {
+    /// Subscribes in the calling thread's namespace.
+    pub fn open() -> Result<Self, Error> {
+        let groups = libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
+        let netlink = Netlink::subscribe(groups.cast_unsigned())?;
+        // Room for about 2,000 events, which one call of `take` reads.
+        let result = set_socket_recv_buffer_size_force(&netlink.socket, 1 << 20);
+        result.map(|()| Self(netlink)).map_err(|errno| Error::Open(errno.into()))
+    }
+
+    /// The routes that were added since the last call, as in [`Netlink::main_routes`]; `None` if events were lost.
+    pub fn take(&mut self) -> Option<Vec<(HostRoute, Option<IpAddr>)>> {
+        let mut routes = Vec::new();
+        let is_complete = self.0.read_events(|datagram| {
+            for message in decode_messages(datagram).flatten() {
+                if let NetlinkPayload::InnerMessage(NewRoute(route)) = message.payload
+                    && route.header.table == RouteHeader::RT_TABLE_MAIN
+                {
+                    routes.extend(to_host_route(&route));
+                }
+            }
+        });
+        is_complete.then_some(routes)
+    }
+}
+
 impl Netlink {
-    /// The unicast and local routes of all tables.
+    /// The unicast and local routes of all tables. That can take seconds on a router.
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
-        let routes = self.dump_routes(AddressFamily::Unspec)?;
-        Ok(routes.filter_map(|route| Some(to_host_route(&route)?.0)).collect())
+        self.filtered_routes(RouteFilter::default())
     }
 
     /// The unicast routes of the main table, each with its next hop if it has exactly one.
     pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
-        let routes = self.dump_routes(AddressFamily::Unspec)?;
-        let main_table = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
-        Ok(main_table.filter_map(|route| to_host_route(&route)).collect())
+        let routes = self.dump_routes(RouteFilter::table(MAIN_TABLE))?;
+        Ok(routes.iter().filter_map(to_host_route).collect())
+    }
+
+    /// The routes of the main table through a device.
+    pub fn routes_through(&mut self, index: u32) -> Result<Vec<HostRoute>, Error> {
+        self.filtered_routes(RouteFilter { device: Some(index), ..RouteFilter::table(MAIN_TABLE) })
+    }
+
+    /// The routes of the local table.
+    pub fn local_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
+        self.filtered_routes(RouteFilter::table(LOCAL_TABLE))
+    }
+
+    /// The routes with the protocol and the tables that [`Netlink::add_subnet_routes`] and [`Netlink::add_marked_route`] use.
+    pub fn static_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
+        let mut routes = Vec::new();
+        for table in [MAIN_TABLE, DEFAULT_TABLE, MARK_TABLE] {
+            let filter =
+                RouteFilter { protocol: RouteProtocol::Static, ..RouteFilter::table(table) };
+            routes.append(&mut self.filtered_routes(filter)?);
+        }
+        Ok(routes)
+    }
+
+    fn filtered_routes(&mut self, filter: RouteFilter) -> Result<Vec<HostRoute>, Error> {
+        let routes = self.dump_routes(filter)?;
+        Ok(routes.iter().filter_map(to_host_route).map(|(route, _)| route).collect())
     }
 
     /// Adds a route via a next hop, on which this host's own packets have the address `source`.

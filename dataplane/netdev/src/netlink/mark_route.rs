@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use super::address::{Prefix, route_message};
 use super::host_route::to_host_route;
+use super::route_dump::RouteFilter;
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, ignore_errnos};
 
@@ -38,10 +39,8 @@ impl Netlink {
 
     /// The subnets that have a marked route, each with the index of its device.
     pub fn marked_routes(&mut self) -> Result<Vec<(Prefix, u32)>, Error> {
-        let table = RouteAttribute::Table(MARK_TABLE);
-        let routes = self.dump_routes(AddressFamily::Inet)?;
-        let routes = routes.filter(|route| route.attributes.contains(&table));
-        let routes = routes.filter_map(|route| to_host_route(&route));
+        let routes = self.dump_routes_of(AddressFamily::Inet, RouteFilter::table(MARK_TABLE))?;
+        let routes = routes.iter().filter_map(to_host_route);
         Ok(routes.filter_map(|(route, _)| Some((route.prefix, route.device?))).collect())
     }
 

@@ -7,6 +7,7 @@
 
 pub mod address;
 pub mod conntrack;
+mod decode;
 pub mod host_route;
 pub mod link;
 mod mark_route;
@@ -20,6 +21,7 @@ pub mod paths;
 pub mod qdisc;
 mod raw;
 pub mod route;
+mod route_dump;
 mod source;
 pub mod vxlan;
 pub mod xdp;
@@ -29,8 +31,8 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    DecodeError, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST,
-    NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use rustix::io::Errno;
@@ -40,6 +42,7 @@ use thiserror::Error;
 
 #[doc(hidden)]
 pub use crate::released::netlink::*;
+use decode::{Message, decode_messages};
 pub use link::Link;
 pub use monitor::{LinkEvents, Monitor};
 pub use qdisc::NO_QUEUE;
@@ -124,11 +127,6 @@ pub struct Netlink {
     buffer: Vec<u8>,
     sequence: u32,
 }
-
-/// A netlink payload that can be encoded and decoded.
-trait Message: NetlinkSerializable + NetlinkDeserializable {}
-
-impl<M: NetlinkSerializable + NetlinkDeserializable> Message for M {}
 
 /// The operation and the device of a request, for error messages.
 #[derive(Clone, Copy)]
@@ -324,15 +322,4 @@ impl Context<'_> {
         let (operation, device) = (self.operation, self.device.to_owned());
         Error::Unreadable { operation, device, detail: detail.to_owned() }
     }
-}
-
-/// Decodes the netlink messages in a datagram. Each starts with its length and is aligned to four bytes (`NLMSG_ALIGN`).
-fn decode_messages<M: Message>(
-    mut rest: &[u8],
-) -> impl Iterator<Item = Result<NetlinkMessage<M>, DecodeError>> {
-    std::iter::from_fn(move || {
-        let (message, length) = (rest, u32::from_ne_bytes(*rest.first_chunk()?) as usize);
-        rest = rest.get(length.next_multiple_of(4)..).filter(|_| length > 0).unwrap_or_default();
-        Some(NetlinkMessage::deserialize(message))
-    })
 }

@@ -153,7 +153,9 @@ impl Netlink {
     fn dump_neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
         let device = format!("device {index}");
         let context = Context { operation: "list the neighbours of", device: &device };
-        let request = GetNeighbour(NeighbourMessage::default());
+        let mut filter = NeighbourMessage::default();
+        filter.attributes.push(NeighbourAttribute::IfIndex(index));
+        let request = GetNeighbour(filter);
         let entry_on_device = |message| match message {
             NewNeighbour(entry) if entry.header.ifindex == index => Some(entry),
             _ => None,

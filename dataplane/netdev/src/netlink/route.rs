@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use super::address::{Prefix, address_family};
 use super::mark_route::MARK_TABLE;
+use super::route_dump::RouteFilter;
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, paths};
 #[doc(hidden)]
@@ -113,9 +114,11 @@ impl Netlink {
             return Ok(None);
         }
         let mut entries = Vec::new();
-        for route in self.dump_routes(AddressFamily::Unspec)? {
-            if let Some((prefix, rank)) = paths::prefix(&route).zip(route_rank(&route)) {
-                entries.push(Entry { prefix, rank, route: self.resolve_route(route)? });
+        for (_, table) in DEFAULT_RULES {
+            for route in self.dump_routes(RouteFilter::table(table))? {
+                if let Some((prefix, rank)) = paths::prefix(&route).zip(route_rank(&route)) {
+                    entries.push(Entry { prefix, rank, route: self.resolve_route(route)? });
+                }
             }
         }
         Ok(Some(entries))
@@ -124,7 +127,7 @@ impl Netlink {
     /// The destination prefixes of all routes, except those in the per-device tables that [`Netlink::set_source_routes`] creates.
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
         let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_ID_BASE);
-        let routes = self.dump_routes(AddressFamily::Unspec)?;
+        let routes = self.dump_routes(RouteFilter::default())?.into_iter();
         let routes = routes.filter(|route| !route.attributes.iter().any(is_source_routing_table));
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
     }
@@ -142,20 +145,6 @@ impl Netlink {
             Ok(_) => Err(context.decode_error("the reply contains no route")),
             Err(error) => no_route_reason(&error).map(Err).ok_or(error),
         }
-    }
-
-    pub(super) fn dump_routes(
-        &mut self,
-        family: AddressFamily,
-    ) -> Result<impl Iterator<Item = RouteMessage> + use<>, Error> {
-        let context = Context { operation: "list the routes of", device: "this host" };
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let messages = self.dump(context, &RouteNetlinkMessage::GetRoute(request))?;
-        Ok(messages.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => Some(route),
-            _ => None,
-        }))
     }
 
     /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,

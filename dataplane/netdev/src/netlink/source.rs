@@ -13,6 +13,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rustix::io::Errno;
 
 use super::address::{address_family, default_prefix, route_message};
+use super::route_dump::{LOCAL_TABLE, RouteFilter};
 use super::{Context, Error, Netlink, ignore_errnos};
 
 /// Each device gets its own routing table, whose ID is this base plus the device's index.
@@ -80,10 +81,9 @@ impl Netlink {
     /// lookup (`fib4_rule_configure`), so for a moment local addresses are reachable only through these copies. Splitting the tables in
     /// advance would slow every route lookup in containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
-        const RT_TABLE_LOCAL: u8 = 255;
         let mut copied_routes = Vec::new();
-        for mut copy in self.dump_routes(AddressFamily::Inet)? {
-            if (copy.header.table, copy.header.kind) != (RT_TABLE_LOCAL, RouteType::Local) {
+        for mut copy in self.dump_routes_of(AddressFamily::Inet, RouteFilter::table(LOCAL_TABLE))? {
+            if copy.header.kind != RouteType::Local {
                 continue;
             }
             copy.header.table = RouteHeader::RT_TABLE_MAIN;

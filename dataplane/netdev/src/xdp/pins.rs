@@ -84,7 +84,8 @@ impl Pins {
     /// Whether BPF pins outlive the process. They do not if heddle has mounted their file system in a private mount namespace.
     pub fn are_persistent() -> bool {
         let own_mount = format!("{OURS} {MOUNT_POINT} bpf ");
-        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+        let mounts = String::from_utf8_lossy(&mounts);
         is_on_host() || !mounts.lines().any(|line| line.starts_with(&own_mount))
     }
 
@@ -246,7 +247,8 @@ fn is_on_host() -> bool {
     const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
     // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
     let first_mount = |pid| {
-        let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
+        let mounts = fs::read(format!("/proc/{pid}/mountinfo")).ok()?;
+        let mounts = String::from_utf8_lossy(&mounts);
         mounts.split(' ').next().map(str::to_owned)
     };
     fs::metadata("/proc/self/ns/pid")

@@ -7,11 +7,12 @@ mod set;
 mod table;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE};
+use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 pub use super::netfilter::Attributes;
-use super::netfilter::{ANY_FAMILY, INET, Message, text};
-use super::{Context, Error, Netlink};
+use super::netfilter::{ANY_FAMILY, ARP, INET, Message, text};
+use super::{Context, Error, Netlink, ignore_errnos};
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
 pub use rule::{Action, Key, Mark, Match, Rule, state, status};
 pub use set::Set;
@@ -45,16 +46,40 @@ impl Nftables {
 
     /// Like [`Nftables::replace`], with additional named sets.
     pub fn replace_with(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
-        let mut messages = delete_table_messages(&table.name);
-        messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
-        messages.extend(table.create_messages(sets));
-        self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
+        self.replace_in(INET, table, sets)
+    }
+
+    /// Like [`Nftables::replace_with`], in the `arp` family. Received packets pass its first hook, [`Hook::Prerouting`].
+    pub fn replace_arp(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
+        self.replace_in(ARP, table, sets)
     }
 
     /// Removes a table of the `inet` family, if it exists.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
+        self.remove_from(INET, table)
+    }
+
+    /// Removes a table of the `arp` family, if it exists.
+    pub fn remove_arp(&mut self, table: &str) -> Result<(), Error> {
+        // The kernel may lack the family.
+        ignore_errnos(&[Errno::OPNOTSUPP], self.remove_from(ARP, table))
+    }
+
+    fn replace_in(
+        &mut self,
+        family: u8,
+        table: &Table,
+        sets: &[(String, Set)],
+    ) -> Result<(), Error> {
+        let mut messages = delete_table_messages(family, &table.name);
+        messages.push(Message::new(NEW_TABLE, family, text(1, &table.name)));
+        messages.extend(table.create_messages(family, sets));
+        self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
+    }
+
+    fn remove_from(&mut self, family: u8, table: &str) -> Result<(), Error> {
         let context = Context { operation: "remove nftables table", device: table };
-        self.commit(context, delete_table_messages(table))
+        self.commit(context, delete_table_messages(family, table))
     }
 
     /// Sends the messages as one transaction, and waits for its commit.
@@ -78,8 +103,8 @@ impl Nftables {
 }
 
 /// Builds the messages that delete a table. They create the table first, because deleting a missing table would fail.
-fn delete_table_messages(table: &str) -> Vec<Message> {
-    [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, INET, text(1, table))).into()
+fn delete_table_messages(family: u8, table: &str) -> Vec<Message> {
+    [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, family, text(1, table))).into()
 }
 
 #[cfg(test)]

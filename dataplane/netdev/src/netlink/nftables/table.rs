@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::super::netfilter::{INET, Message, nested, text, u32_attr};
+use super::super::netfilter::{Message, nested, text, u32_attr};
 use super::{NFT_SUBSYS, Rule, Set};
 
 const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
@@ -68,9 +68,9 @@ impl Table {
         self.chains.iter().map(|chain| chain.rules.len()).sum()
     }
 
-    pub(super) fn create_messages(&self, sets: &[(String, Set)]) -> Vec<Message> {
+    pub(super) fn create_messages(&self, family: u8, sets: &[(String, Set)]) -> Vec<Message> {
         let message = |kind, attributes: &[Vec<u8>]| {
-            Message::new(kind, INET, [text(1, &self.name), attributes.concat()].concat())
+            Message::new(kind, family, [text(1, &self.name), attributes.concat()].concat())
         };
         let mut messages = Vec::new();
         let ports =
