@@ -1,6 +1,6 @@
 //! Keeps the frames of ports of kind `device` from the kernel's stack, where they would bypass anti-spoofing and ACLs.
 //!
-//! A tc filter on each device discards every frame after heddle's sockets have seen it. An nftables table drops IP packets by device name,
+//! A tc filter on each device discards every frame after heddle's sockets have seen it. nftables drops IP and ARP packets by device name,
 //! which covers a device that is created while heddle is down. Both stay until the port is removed. A device that the host uses itself
 //! gets neither.
 

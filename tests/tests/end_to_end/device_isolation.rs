@@ -29,7 +29,8 @@ fn check_lifetime(io: &str) {
     assert_isolated(host);
 
     // A guest restarts while heddle is down, and gets a new device.
-    host.run(&format!("ip link delete vm0 && {PLUG_GUEST} && ! {PING_HOST}"));
+    host.run(&format!("ip link delete vm0 && {PLUG_GUEST}"));
+    assert_isolated(host);
     host.start_heddle();
     host.run("heddle upgrade");
     assert_isolated(host);

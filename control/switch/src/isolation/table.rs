@@ -1,4 +1,4 @@
-//! The nftables table that drops IP packets from the ports' devices by name, also from those that do not exist yet.
+//! The nftables tables that drop IP and ARP packets from the ports' devices by name, also from those that do not exist yet.
 
 use std::error::Error;
 use std::fs;
@@ -61,7 +61,9 @@ impl NameTable {
         let sets = [(SET_NAME.to_owned(), Set::Devices(devices.to_vec()))];
         let marker_result = fs::write(&self.marker, "");
         let nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
-        self.nftables.insert(nftables).replace_with(&table, &sets)?;
+        let nftables = self.nftables.insert(nftables);
+        nftables.replace_with(&table, &sets)?;
+        nftables.replace_arp(&table, &sets)?;
         Ok(marker_result?)
     }
 
@@ -69,7 +71,9 @@ impl NameTable {
         if self.nftables.is_none() && !self.marker.exists() {
             return Ok(());
         }
-        self.nftables.take().map_or_else(Nftables::open, Ok)?.remove(&self.name)?;
+        let mut nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
+        nftables.remove(&self.name)?;
+        nftables.remove_arp(&self.name)?;
         Ok(fs::remove_file(&self.marker)?)
     }
 }
