@@ -61,18 +61,26 @@ impl ScatterBuffer {
     /// # Errors
     /// The drop reason; both slots are freed.
     #[inline]
-    pub(super) fn into_packet(
+    pub(super) fn into_packet(self, read_len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
+        self.into_corrected_packet(read_len, pool, |_| {})
+    }
+
+    /// Like [`into_packet`](Self::into_packet), but lets `correct` change the frame before it is validated.
+    #[inline]
+    pub(super) fn into_corrected_packet(
         mut self,
         read_len: usize,
         pool: &mut Pool,
+        correct: impl FnOnce(&mut [u8]),
     ) -> Result<Packet, Reason> {
-        let packet = match self.parse_header(read_len) {
+        let mut packet = match self.parse_header(read_len) {
             Ok(len) => self.select_buffer(len, pool),
             Err(reason) => {
                 self.free(pool);
                 return Err(reason);
             }
         };
+        correct(packet.data_mut());
         if partial::is_in_place(packet.data(), packet.offload) {
             return Ok(packet);
         }

@@ -113,6 +113,19 @@ pub fn open_filtered(
     Ok(sockets)
 }
 
+/// Replaces the filter of a socket that was [opened](open) for `frames` by a BPF program.
+pub fn replace_filter(socket: impl AsFd, frames: Frames, program: impl AsFd) -> Result<(), Errno> {
+    match sockopt::attach_program(&socket, &program) {
+        // The old and the new program are both charged to `net.core.optmem_max`. Before Linux 6.8, its default is too small for two
+        // whose constants are blinded (`bpf_jit_harden=2`).
+        Err(Errno::NOMEM) => {
+            sockopt::attach_filter(&socket, &filter::frame_filter(frames))?;
+            sockopt::attach_program(socket, program)
+        }
+        result => result,
+    }
+}
+
 /// The index of the device that a packet socket is bound to; `None` if that device has been deleted or moved to another namespace.
 pub fn device_index(socket: BorrowedFd<'_>) -> Option<u32> {
     u32::try_from(system::bound_ifindex(socket).ok()?).ok().filter(|index| *index > 0)

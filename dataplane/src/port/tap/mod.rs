@@ -43,7 +43,7 @@ impl Port for Tap {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        receive(self.queue_fd.as_fd(), self.port, pool, batch, budget, counters)
+        receive(self.queue_fd.as_fd(), self.port, pool, batch, budget, counters, |_| {})
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -66,7 +66,7 @@ impl Port for Tap {
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
 }
 
-/// Implements [`Port::receive`] for a TAP queue.
+/// Implements [`Port::receive`] for a TAP queue. `correct` may change each frame before it is validated.
 #[inline]
 pub(super) fn receive(
     queue: BorrowedFd<'_>,
@@ -75,6 +75,7 @@ pub(super) fn receive(
     batch: &mut Vec<Packet>,
     budget: usize,
     counters: &PortCounters,
+    correct: impl Fn(&mut [u8]),
 ) -> ReceiveStatus {
     let mut bytes = 0;
     for _ in 0..budget {
@@ -86,7 +87,7 @@ pub(super) fn receive(
                 return status_for_error(error);
             }
         };
-        match buffer.into_packet(read_len, pool) {
+        match buffer.into_corrected_packet(read_len, pool, &correct) {
             Ok(packet) => {
                 bytes += packet.len();
                 batch.push(packet);

@@ -128,7 +128,16 @@ impl Queue {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         if let Some(port) = self.tap_port {
-            return tap::receive(self.receive_fd.as_fd(), port, pool, batch, budget, counters);
+            let correct = |frame: &mut [u8]| _ = outer::correct_lengths(frame);
+            return tap::receive(
+                self.receive_fd.as_fd(),
+                port,
+                pool,
+                batch,
+                budget,
+                counters,
+                correct,
+            );
         }
         let (mut room, mut bytes) = (budget, 0);
         while room > 0 && bytes < BATCH_BYTES {

@@ -9,6 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::system::{Received, SockAddr};
 use crate::ids::MacAddr;
 use crate::memory::Packet;
+use crate::wire::checksum::{self, Sum};
 use crate::wire::{ethernet, ipv4, ipv6, protocol, udp};
 
 pub(super) const V4_HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN;
@@ -71,6 +72,28 @@ impl OuterHeaders {
             headers_len: V6_HEADERS_LEN,
         })
     }
+}
+
+/// Sets the lengths in outer headers that a tc program has restored. The kernel segments a kind of GSO packet that the TAP lacks, such as
+/// that of Accurate ECN, only afterwards, and copies those headers to every segment.
+#[inline]
+pub(super) fn correct_lengths(frame: &mut [u8]) -> Option<()> {
+    let (ethernet, packet) = ethernet::Header::mut_from_prefix(frame).ok()?;
+    let packet_len = u16::try_from(packet.len());
+    let datagram = if ethernet.ethertype.get() == ethernet::IPV4 {
+        let (ip, datagram) = ipv4::Header::mut_from_prefix(packet).ok()?;
+        let old_length = std::mem::replace(&mut ip.total_length, packet_len.ok()?.into());
+        let [old, new] = [old_length, ip.total_length].map(|length| Sum::word(length.get()));
+        ip.header_checksum = checksum::update(ip.header_checksum, old, new);
+        datagram
+    } else {
+        let (ip, datagram) = ipv6::Header::mut_from_prefix(packet).ok()?;
+        ip.payload_length = u16::try_from(datagram.len()).ok()?.into();
+        datagram
+    };
+    let datagram_len = u16::try_from(datagram.len()).ok()?;
+    udp::Header::mut_from_prefix(datagram).ok()?.0.length = datagram_len.into();
+    Some(())
 }
 
 /// Prepends outer headers to a payload that was received at `local`. `None` if the headroom is too small or the payload too long.

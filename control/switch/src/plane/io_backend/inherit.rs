@@ -10,7 +10,6 @@ use dataplane::port::udp;
 use dataplane::port::{Port, af_packet};
 use dataplane::wire::esp::UDP_PORT;
 use netdev::ethtool::Queues;
-use netdev::sockopt;
 
 use super::bind::socket_settings;
 use super::program::AttachedProgram;
@@ -234,7 +233,7 @@ fn restore_packet_socket(request: &OpenRequest<'_>, files: Vec<OwnedFd>) -> Opti
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
     // Attaching the socket filter does not affect the old process: it passes every frame while the device has no offloaded flows.
     if let Some(filter) = offload_filter(request) {
-        sockopt::attach_program(&socket, filter).ok()?;
+        af_packet::socket::replace_filter(&socket, frames_to_receive(request), filter).ok()?;
     }
     Some(Socket::taken_over(socket, frames_to_receive(request)))
 }

@@ -5,8 +5,8 @@ use std::fs;
 
 use dataplane::flows::DeviceId;
 use dataplane::ids::PortId;
+use dataplane::port::af_packet::socket::{Frames, replace_filter};
 use netdev::netlink::{Link, Netlink};
-use netdev::sockopt;
 
 use super::{AttachError, OffloadContext};
 use crate::plane::OffloadPrograms;
@@ -39,7 +39,7 @@ pub(super) fn attach_parent(
     }
     for worker in &context.workers.handles {
         for socket in worker.ask(move |worker| worker.engine().descriptors(port))?? {
-            sockopt::attach_program(socket, programs.parent_filter()?)
+            replace_filter(socket, Frames::ForOthers, programs.parent_filter()?)
                 .map_err(std::io::Error::from)?;
         }
     }
