@@ -170,6 +170,8 @@ impl Key {
         let words = [self.addrs.source, self.addrs.destination].map(|end| end.address.to_words());
         let key_hash =
             words.iter().flatten().fold(self.identification.into(), |hash, word| mix(hash ^ word));
+        // A datagram can have a row for DNAT and one for SNAT. Their segment numbers are complementary, so they never evict each other.
+        let key_hash = key_hash ^ u64::from(self.segment.0);
         usize::try_from(key_hash % MAX_DATAGRAMS as u64).unwrap_or_default()
     }
 }

@@ -116,3 +116,44 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
         }
     }
 }
+
+#[test]
+fn accurate_ecn_between_the_host_and_a_remote_container_loses_nothing() {
+    for family in Family::BOTH {
+        let testbed =
+            Testbed::start(overlay_pair(family, "udp").with(|plan| plan.underlay.plain = true));
+        // Kernels before 6.18 have only classic ECN.
+        for netns in [testbed.host(0), testbed.container(1)] {
+            netns.sh("sysctl -w net.ipv4.tcp_ecn=3 || sysctl -w net.ipv4.tcp_ecn=1");
+        }
+        let ip = if family == V4 { "ip" } else { "ip6" };
+        for host in [0, 1] {
+            testbed.host(host).nft(&format!(
+                "table {ip} congestion {{ chain marks {{ type filter hook prerouting priority 0; \
+                 udp dport 4789 {ip} ecn != not-ect numgen inc mod 5 0 {ip} ecn set ce; }}; }}"
+            ));
+        }
+        serve(testbed.container(1), ECHO_PORT, 1);
+        bulk_echo(testbed.host(0), (testbed.plan().addresses(1)[0], ECHO_PORT));
+        (0..2).for_each(|host| testbed.on(host).assert_no_drops(&["bad_offload", "malformed"]));
+    }
+}
+
+#[test]
+fn a_remote_backends_fragmented_reply_to_the_host_is_not_held_back() {
+    let plan = overlay_pair(V4, "udp").with_host("offload = \"off\"\nworkers = [0]\n");
+    let server = SocketAddr::new(plan.addresses(1)[0], ECHO_PORT);
+    let backends = [json!({ "address": server.ip() })];
+    let service =
+        json!({ "vip": VIP, "ports": [format!("{ECHO_PORT}/udp")], "backends": backends });
+    let testbed = Testbed::start(plan.with_toml(&service_toml("s", service)));
+    let backend = testbed.container(1).udp_receiver(server, TIMEOUT);
+    let client = testbed.host(0).connect_udp(server, TIMEOUT);
+    client.send(&[0]).unwrap();
+    let (_, source) = backend.recv_from(&mut [0]).unwrap();
+    backend.send_to(&[0; 4000], source).unwrap();
+    // Held fragments would be overtaken by these round trips.
+    testbed.wait_for_ping([1, 0]);
+    backend.send_to(&[0], source).unwrap();
+    assert_eq!(client.recv(&mut [0; 5000]).unwrap(), 4000);
+}
