@@ -84,6 +84,15 @@ impl Table {
 
     /// Ends the entries that `keep` rejects. Returns the established, translated TCP connections among them.
     pub fn abort(&self, now: Tick, keep: impl Fn(&Connection) -> bool) -> Vec<(Connection, Phase)> {
+        self.abort_rejected(now, &keep)
+    }
+
+    /// Not generic, so that the scan is compiled in this crate. The control plane's crates are optimised for size.
+    fn abort_rejected(
+        &self,
+        now: Tick,
+        keep: &dyn Fn(&Connection) -> bool,
+    ) -> Vec<(Connection, Phase)> {
         let is_rejected = |connection: &Connection| {
             connection.protocol != affinity::AFFINITY_PROTOCOL && !keep(connection)
         };

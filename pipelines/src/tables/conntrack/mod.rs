@@ -247,17 +247,25 @@ impl Table {
     }
 
     /// All live connections with their phases, in no order.
+    #[inline(never)]
     pub fn iter(&self, now: Tick) -> impl Iterator<Item = (Connection, Phase)> {
-        self.slots().filter_map(move |(slot, state)| {
+        let entries = self.slots().filter_map(move |(slot, state)| {
             let entry = self.live_entry(slot, state, now, |connection| {
                 connection.protocol != affinity::AFFINITY_PROTOCOL
             })?;
             Some((entry.connection, entry.state.phase()))
-        })
+        });
+        // Boxed, so that the scan is compiled in this crate. The control plane's crates are optimised for size.
+        Box::new(entries) as Box<dyn Iterator<Item = _> + Send + Sync>
     }
 
     /// Ends the connections that `keep` rejects. Later packets start new ones.
     pub fn retain(&self, now: Tick, keep: impl Fn(&Connection) -> bool) {
+        self.end_rejected(now, &keep);
+    }
+
+    /// Not generic, for the same reason as in [`Table::iter`].
+    fn end_rejected(&self, now: Tick, keep: &dyn Fn(&Connection) -> bool) {
         let is_rejected = |connection: &Connection| {
             connection.protocol != affinity::AFFINITY_PROTOCOL && !keep(connection)
         };
