@@ -36,7 +36,7 @@ pub use snooping::apply as listen;
 
 /// The number of per-sender rate limiters for packets to a gateway. Ports are assigned to them by port number, so several ports may share
 /// one [`SENDER_LIMIT`].
-const SENDER_BUCKETS: usize = 128;
+const SENDER_BUCKETS: usize = 512;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
 /// [`Map::new`](pipelines::tables::exact::Map::new).

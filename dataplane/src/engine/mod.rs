@@ -478,7 +478,9 @@ impl<P: Pipeline> Engine<P> {
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         };
         let in_port = std::mem::replace(&mut packet.in_port, to);
-        if let Err(Punted { mut packet, .. }) = host.push(Punted { from: in_port, packet }) {
+        if let Err(Punted { mut packet, .. }) =
+            host.push_from(in_port.0.into(), Punted { from: in_port, packet })
+        {
             packet.in_port = in_port;
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         }

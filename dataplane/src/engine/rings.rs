@@ -35,12 +35,37 @@ pub struct RingSender<T> {
     doorbell: Option<Arc<Bell>>,
     /// Whether an item was pushed since the consumer was last woken.
     has_new_items: bool,
+    /// The sender of each item that was pushed into the ring's reserve since that was last empty.
+    reserve_users: Vec<u64>,
 }
+
+/// [`RingSender::push_from`] keeps this fraction of a ring in reserve, of which one sender gets [`RESERVE_PER_SENDER`] slots.
+const RESERVE_DIVISOR: usize = 4;
+const RESERVE_PER_SENDER: usize = 16;
 
 impl<T> RingSender<T> {
     /// Creates a sender on `ring`. `doorbell` wakes the consumer thread.
     pub fn new(ring: Producer<T>, doorbell: Option<Arc<Bell>>) -> Self {
-        Self { ring, doorbell, has_new_items: false }
+        let reserve_users = Vec::with_capacity(ring.buffer().capacity() / RESERVE_DIVISOR);
+        Self { ring, doorbell, has_new_items: false, reserve_users }
+    }
+
+    /// Pushes an item of a sender, such as a port or a client. One sender cannot fill the ring.
+    ///
+    /// # Errors
+    /// Returns the item if the ring is full, or if the sender has used its share.
+    pub fn push_from(&mut self, sender: u64, item: T) -> Result<(), T> {
+        let reserve = self.ring.buffer().capacity() / RESERVE_DIVISOR;
+        if self.ring.slots() > reserve {
+            self.reserve_users.clear();
+            return self.push(item);
+        }
+        let used = self.reserve_users.iter().filter(|user| **user == sender).count();
+        if used == RESERVE_PER_SENDER || self.reserve_users.len() == reserve {
+            return Err(item);
+        }
+        self.reserve_users.push(sender);
+        self.push(item)
     }
 
     /// Pushes an item.
@@ -113,5 +138,20 @@ impl Rings {
     pub(super) fn wake_all(&mut self) {
         self.to.iter_mut().flatten().for_each(RingSender::ring);
         self.host.iter_mut().for_each(RingSender::ring);
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flooding_port_leaves_room_in_a_ring_for_others() {
+        let (producer, mut consumer) = rtrb::RingBuffer::new(1024);
+        let mut ring = RingSender::new(producer, None);
+        let mut flood = |port| (0..2000).filter(|_| ring.push_from(port, ()).is_ok()).count();
+        assert_eq!([flood(1), flood(2), flood(1), flood(3)], [768 + 16, 16, 0, 16]);
+        while consumer.pop().is_ok() {}
+        assert_eq!(flood(1), 768 + 16);
     }
 }

@@ -41,7 +41,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             doorbell: Arc::clone(&doorbell),
             commands: receiver,
             counters: Arc::clone(&counters),
-            hot_ports: Vec::new(),
+            schedule: super::Schedule::default(),
             always_polled_ports: Vec::new(),
             batch: Vec::with_capacity(BATCH),
             clock_origin,

@@ -10,6 +10,7 @@
 mod handle;
 mod idle_time;
 mod polling;
+mod schedule;
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -33,6 +34,7 @@ use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
 use idle_time::IdleTime;
 use polling::Polling;
+use schedule::Schedule;
 
 /// A worker's scheduling settings.
 #[derive(Clone, Copy, Debug)]
@@ -127,8 +129,7 @@ pub struct Worker<P> {
     doorbell: Arc<Bell>,
     commands: Receiver<Command<P>>,
     counters: Arc<WorkerCounters>,
-    /// Ports that had frames at their last poll.
-    hot_ports: Vec<PortId>,
+    schedule: Schedule,
     /// Ports without a readiness descriptor, which are polled in every iteration. A thread that sends to one wakes the worker itself.
     always_polled_ports: Vec<PortId>,
     batch: Vec<Packet>,
@@ -173,14 +174,15 @@ impl<P: Pipeline> Worker<P> {
             let now = self.now();
             if was_drained
                 && self.busy_poll.expects_response()
-                && let [port] = self.hot_ports[..]
+                && let [port] = self.schedule.hot_ports[..]
+                && !self.schedule.is_heavy(port, now)
             {
                 // In request/response traffic, poll this port for one packet first, before spending system calls on queues that are
                 // probably empty.
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.poll_once(now);
-            was_drained = self.hot_ports.is_empty();
+            was_drained = self.schedule.hot_ports.is_empty();
             self.busy_poll.extend_suspension(now, || self.idle_time.read());
             if self.busy_poll.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
@@ -206,15 +208,8 @@ impl<P: Pipeline> Worker<P> {
 
     /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
     fn poll_once(&mut self, now: Nanos) -> bool {
-        let mut had_work = !self.hot_ports.is_empty();
-        let mut index = 0;
-        while let Some(&port) = self.hot_ports.get(index) {
-            if self.poll_port(port, BATCH, now) {
-                index += 1;
-            } else {
-                self.hot_ports.swap_remove(index);
-            }
-        }
+        let mut had_work = !self.schedule.hot_ports.is_empty();
+        let now = self.poll_hot_ports(now);
         for index in 0..self.always_polled_ports.len() {
             had_work |= self.poll_port(self.always_polled_ports[index], BATCH, now);
         }
@@ -222,6 +217,31 @@ impl<P: Pipeline> Worker<P> {
         self.engine.flush();
         self.engine.pool().collect();
         had_work | self.run_commands()
+    }
+
+    /// Gives each hot port a turn. Heavy ones skip theirs if an earlier port had packets, whose replies would otherwise wait for them.
+    /// Returns the time after the last turn.
+    fn poll_hot_ports(&mut self, mut now: Nanos) -> Nanos {
+        let mut had_packets = false;
+        let mut index = 0;
+        while let Some(&port) = self.schedule.hot_ports.get(index) {
+            if had_packets && self.schedule.is_heavy(port, now) {
+                index += 1;
+                continue;
+            }
+            let old_count = self.counters.packets.read();
+            if self.poll_port(port, self.schedule.budget(port), now) {
+                index += 1;
+            } else {
+                self.schedule.hot_ports.remove(index);
+            }
+            if let Ok(packets @ 1..) = usize::try_from(self.counters.packets.read() - old_count) {
+                let start = std::mem::replace(&mut now, self.now());
+                self.schedule.record_turn(port, packets, [start, now]);
+                had_packets = true;
+            }
+        }
+        now
     }
 
     /// Receives and processes one batch from a port. Returns whether more may be queued.
@@ -307,7 +327,7 @@ impl<P: Pipeline> Worker<P> {
     fn mark_readable(&mut self, events: &Events, poll_succeeded: bool) {
         for event in events.iter().filter(|_| poll_succeeded) {
             if let Ok(port) = u16::try_from(event.token().0) {
-                mark_hot(&mut self.hot_ports, PortId(port));
+                self.schedule.mark_hot(PortId(port));
             }
         }
     }
@@ -331,7 +351,8 @@ impl<P: Pipeline> Worker<P> {
         if readiness_fds.is_empty() {
             self.always_polled_ports.push(port);
         } else {
-            mark_hot(&mut self.hot_ports, port);
+            self.schedule.add(port);
+            self.schedule.mark_hot(port);
         }
         Ok(())
     }
@@ -344,7 +365,7 @@ impl<P: Pipeline> Worker<P> {
             // Deregister from epoll explicitly, since a duplicate of the queue's descriptor would keep it registered after closing.
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));
         }
-        self.hot_ports.retain(|&other| other != port);
+        self.schedule.hot_ports.retain(|&other| other != port);
         self.always_polled_ports.retain(|&other| other != port);
         self.engine.detach(port)
     }
@@ -357,12 +378,6 @@ impl<P: Pipeline> Worker<P> {
 fn register_fd(poll: &Poll, device: BorrowedFd<'_>, port: PortId) -> io::Result<()> {
     let token = Token(port.index());
     poll.registry().register(&mut SourceFd(&device.as_raw_fd()), token, Interest::READABLE)
-}
-
-fn mark_hot(hot_ports: &mut Vec<PortId>, port: PortId) {
-    if !hot_ports.contains(&port) {
-        hot_ports.push(port);
-    }
 }
 
 /// The epoll token of the waker, above all port numbers.

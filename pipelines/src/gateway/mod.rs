@@ -152,12 +152,15 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
 fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
     let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;
-    let is_admitted = if is_dns_query(packet) {
-        dns_limit.admits(state.now)
+    let sender = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
+    let is_query = is_dns_query(packet);
+    let is_light = sender.is_some_and(|sender| sender.load.count(is_query, state.now));
+    let is_admitted = if is_query {
+        sender.is_none_or(|sender| sender.load.admits_query(state.now))
+            && dns_limit.admits_sender(is_light, state.now)
     } else {
-        let sender_limit = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
-        sender_limit.is_none_or(|sender_limit| sender_limit.admits(state.now))
-            && other_limit.admits(state.now)
+        sender.is_none_or(|sender| sender.admits(state.now))
+            && other_limit.admits_sender(is_light, state.now)
     };
     if is_admitted { Verdict::Punt(host.port) } else { Verdict::Drop(drops::PUNT_LIMIT) }
 }

@@ -38,6 +38,42 @@ fn packets_and_queries_wait_for_the_next_process() {
 }
 
 #[test]
+fn the_next_process_answers_queries_that_wait_for_an_upstream() {
+    let mut host = Supervised::start(Plan::pair("dns = { upstreams = [\"127.0.0.1:5353\"] }"));
+    let servers = [SocketAddr::new(host.testbed.plan().gateway(1, V4), 53), EMBEDDED_DNS];
+    let upstream = host.testbed.host().udp_receiver("127.0.0.1:5353", TIMEOUT);
+    let mut message = [0; 512];
+    for (round, exit) in [Some(Exit::Killed), Some(Exit::Stopped), None].into_iter().enumerate() {
+        let clients = servers.map(|server| host.testbed.netns("a").connect_udp(server, TIMEOUT));
+        for client in &clients {
+            client.send(&query(&format!("slow-{round}.example."))).unwrap();
+            // A server reads a client's queries in order, so the first one is waiting by then.
+            client.send(&query("b.")).unwrap();
+            client.recv(&mut message).unwrap();
+        }
+        match exit {
+            Some(exit) => {
+                host.testbed.stop(exit);
+                host.launch();
+            }
+            None => _ = host.testbed.upgrade(&[]).unwrap(),
+        }
+        upstream.set_nonblocking(true).unwrap();
+        for client in clients {
+            client.set_nonblocking(true).unwrap();
+            wait_until(&format!("{exit:?}: {client:?} has its response"), || {
+                while let Ok((length, from)) = upstream.recv_from(&mut message) {
+                    // The flags of a recursive server's NXDOMAIN (RFC 1035, 4.1.1).
+                    message[2..4].copy_from_slice(&[0x81, 0x83]);
+                    upstream.send_to(&message[..length], from).unwrap();
+                }
+                client.recv(&mut message).is_ok() && message[3] == 0x83
+            });
+        }
+    }
+}
+
+#[test]
 fn a_peers_packets_wait_for_the_next_process() {
     // With offload, the underlay has a VXLAN device and a TAP instead of UDP sockets.
     for offload in ["auto", "off"] {
@@ -155,8 +191,8 @@ impl Supervised {
             Kind::Tap => workers + DNS_DESCRIPTORS,
             _ => workers,
         };
-        // The host has two TAPs: that of the network, and the shared link.
-        let expected = 2 * workers + plan.ports().map(descriptors_of).sum::<usize>();
+        // The host has two TAPs: that of the network, and the shared link. One more descriptor is the journal of DNS queries.
+        let expected = 2 * workers + 1 + plan.ports().map(descriptors_of).sum::<usize>();
         wait_for_eq("the stored descriptors", &expected, || self.supervisor.names().len());
     }
 }

@@ -123,11 +123,6 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         self.in_flight.len()
     }
 
-    /// The clients that wait for an in-flight query.
-    pub(super) fn waiters(&self) -> impl Iterator<Item = &W> {
-        self.in_flight.values().flat_map(|query| &query.waiters).map(|(_, waiter)| waiter)
-    }
-
     /// The response cache.
     pub fn cache(&self) -> &Cache {
         &self.cache

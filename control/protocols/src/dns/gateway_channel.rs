@@ -1,6 +1,7 @@
 //! The pair of rings between the host stack and the DNS thread: carries queries that arrive at
 //! gateway addresses, and their responses.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -24,6 +25,16 @@ pub struct GatewayClient {
     pub client: SocketAddr,
     /// The path for the response.
     pub route: ReturnPath,
+}
+
+impl GatewayClient {
+    /// The [`network`](Self::network) of a query that the previous process has received. This process numbers its networks from 1.
+    pub(crate) const BEFORE_START: u64 = 0;
+
+    /// Tells clients apart for their shares of a ring.
+    pub(crate) fn sender_key(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one((self.host, self.client.ip()))
+    }
 }
 
 /// How a query reached the gateway, and thus how its response returns.

@@ -21,11 +21,13 @@ mod answer;
 mod cache;
 mod compression;
 pub(crate) mod connection_limit;
+mod fair_queue;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub mod gateway_channel;
 mod host_servers;
+mod journal;
 mod message;
 mod netns_listeners;
 mod netns_sockets;
@@ -85,7 +87,7 @@ pub struct Counters {
     pub failed: Counter,
     /// Messages that were malformed, unsupported or not queries.
     pub refused: Counter,
-    /// Queries rejected by a limit on in-flight queries.
+    /// Queries rejected by a limit on queued or in-flight queries.
     pub crowded: Counter,
     /// Responses that could not be sent to their clients.
     pub lost: Counter,
@@ -145,11 +147,20 @@ impl DnsServer {
         let (counters, thread_waker) = (Arc::<Counters>::default(), Arc::clone(&waker));
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
+        let journal_file = journal::open_file(&store)?;
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
             let listeners = NetnsListeners::new(store);
-            server::Server::new(poll, receiver, server_end, thread_counters, helper, listeners)
-                .run(&thread_waker, Instant::now());
+            server::Server::new(
+                poll,
+                receiver,
+                server_end,
+                thread_counters,
+                helper,
+                listeners,
+                journal_file,
+            )
+            .run(&thread_waker, Instant::now());
         })?;
         Ok((Self { commands, waker, thread: Some(thread), counters }, client_end))
     }

@@ -45,6 +45,7 @@ pub(super) struct NetnsListeners {
 }
 
 pub(super) struct NetnsListener {
+    pub(super) netns: Identity,
     pub(super) sockets: NetnsSockets,
     /// The networks whose names the container can resolve.
     pub(super) scope: Vec<SegmentId>,
@@ -84,6 +85,14 @@ impl NetnsListeners {
 
     pub(super) fn find(&self, number: usize) -> Option<&NetnsListener> {
         self.listeners_by_id.get(&number)
+    }
+
+    pub(super) fn number_of(&self, netns: Identity) -> Option<usize> {
+        self.ids_by_netns.get(&netns).copied()
+    }
+
+    pub(super) const fn is_paused(&self) -> bool {
+        self.is_paused
     }
 
     /// The networks whose names a client of a gateway can resolve. Besides the gateway's network, a Podman container gets all its other
@@ -135,12 +144,15 @@ impl NetnsListeners {
             {
                 listener.scope = scope;
             } else if let Some(sockets) = self.claim_sockets(id) {
-                self.add(id, NetnsListener { sockets, scope, is_paused: self.is_paused }, registry);
+                self.add(
+                    NetnsListener { netns: id, sockets, scope, is_paused: self.is_paused },
+                    registry,
+                );
             } else if opened_count < MAX_OPENS_PER_SCAN
                 && let Some(sockets) = self.open_sockets(helper, id, netns, now)
             {
                 opened_count += 1;
-                self.add(id, NetnsListener { sockets, scope, is_paused: false }, registry);
+                self.add(NetnsListener { netns: id, sockets, scope, is_paused: false }, registry);
             }
         }
         let pause = pause_after_scan(started_at.elapsed());
@@ -168,10 +180,10 @@ impl NetnsListeners {
         self.listeners_by_id.keys().copied()
     }
 
-    fn add(&mut self, id: Identity, mut listener: NetnsListener, registry: &Registry) {
+    fn add(&mut self, mut listener: NetnsListener, registry: &Registry) {
         self.last_id += 1;
         listener.sockets.register(registry, self.last_id);
-        self.ids_by_netns.insert(id, self.last_id);
+        self.ids_by_netns.insert(listener.netns, self.last_id);
         self.listeners_by_id.insert(self.last_id, listener);
     }
 

@@ -95,13 +95,6 @@ impl NetnsSockets {
         send_raw(raw_fd, RESOLVER_ADDRESS.into(), client, message)
     }
 
-    /// Puts a client's query back into the UDP socket, for the next process. Without the raw socket, the client has to repeat it.
-    pub(super) fn requeue(&self, query: &[u8], client: SocketAddr) {
-        if let Some((_, raw_fd)) = &self.redirect {
-            let _ = send_raw(raw_fd, client, RESOLVER_ADDRESS.into(), query);
-        }
-    }
-
     fn open_with_redirect(netns: &Netns) -> io::Result<Self> {
         let sockets = Self::bind(0)?;
         let (family, protocol) = (AddressFamily::INET, Some(ipproto::RAW));

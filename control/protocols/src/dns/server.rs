@@ -4,9 +4,13 @@
 mod connections;
 mod forwarding;
 mod held;
+mod recovery;
 
-use std::collections::HashMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, Sender};
@@ -21,9 +25,11 @@ use mio::{Events, Poll, Token};
 use self::connections::ClientConnection;
 use self::held::HeldQueries;
 use super::answer::{answer, nxdomain};
+use super::fair_queue::FairQueue;
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::host_servers::HostServers;
+use super::journal::{self, Journal};
 use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
 use super::netns_listeners::NetnsListeners;
 use super::random::RandomPool;
@@ -33,7 +39,7 @@ use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 
 /// The maximum number of queries read from one container, or from the gateway channel, before other sockets are polled.
-const POLL_BUDGET: usize = 64;
+const POLL_BUDGET: usize = 16;
 /// The limit on in-flight upstream queries. A low file descriptor limit reduces it.
 const MAX_IN_FLIGHT: usize = 4096;
 
@@ -43,7 +49,9 @@ pub(super) struct Server {
     dns_channel: DnsServerEnd,
     counters: Arc<Counters>,
     zones: Zones,
+    gateway_queries: FairQueue<(SegmentId, IpAddr), GatewayMessage>,
     held: HeldQueries,
+    journal: Journal,
     listeners: NetnsListeners,
     /// The sender of a [`Command::Listen`] that has not completed.
     listen_waiter: Option<Sender<()>>,
@@ -56,7 +64,7 @@ pub(super) struct Server {
     helper: PrivilegedHelper,
     random: RandomPool,
     /// The poll tokens of sockets that used up their budget and may have more input.
-    pending_tokens: Vec<Token>,
+    pending_tokens: BTreeSet<Token>,
     last_conn_id: usize,
     is_running: bool,
 }
@@ -68,8 +76,10 @@ pub(super) enum ClientKey {
     Container(usize),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct PendingRequest {
+    /// Set when the query begins to wait.
+    journal_slot: Rc<OnceCell<Option<journal::Slot>>>,
     request: Request,
     recipient: Recipient,
 }
@@ -98,6 +108,7 @@ impl Server {
         counters: Arc<Counters>,
         helper: PrivilegedHelper,
         listeners: NetnsListeners,
+        journal_file: File,
     ) -> Self {
         // Use at most an eighth of the descriptor limit; ports need the rest.
         let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -109,7 +120,9 @@ impl Server {
             dns_channel,
             counters,
             zones: Zones::default(),
+            gateway_queries: FairQueue::default(),
             held: HeldQueries::default(),
+            journal: Journal::new(journal_file),
             listeners,
             listen_waiter: None,
             connections: HashMap::new(),
@@ -119,7 +132,7 @@ impl Server {
             host_servers: HostServers::default(),
             helper,
             random: RandomPool::default(),
-            pending_tokens: Vec::new(),
+            pending_tokens: BTreeSet::new(),
             last_conn_id: 0,
             is_running: true,
         }
@@ -141,12 +154,17 @@ impl Server {
             let _ = self.poll.poll(&mut events, poll_timeout);
             drop(sleep_guard);
             let now = origin.elapsed();
-            let ready_tokens: Vec<Token> = events.iter().map(|event| event.token()).collect();
-            for token in std::mem::take(&mut self.pending_tokens).into_iter().chain(ready_tokens) {
+            // A socket with a backlog has one turn, after the others.
+            let backlogged = std::mem::take(&mut self.pending_tokens);
+            let ready = events.iter().map(|event| event.token());
+            for token in ready.filter(|token| !backlogged.contains(token)) {
+                self.handle_event(token, now);
+            }
+            for token in backlogged {
                 self.handle_event(token, now);
             }
         }
-        self.requeue_forwarded();
+        self.journal.release();
     }
 
     /// Processes commands, gateway queries and timers. Returns whether there was any work.
@@ -162,6 +180,10 @@ impl Server {
             && let Some(_waiter) = self.listen_waiter.take()
         {
             self.listeners.remove_unclaimed();
+            if !self.listeners.is_paused() {
+                self.recover_queries(now);
+                has_work = true;
+            }
         }
         has_work
     }
@@ -181,12 +203,14 @@ impl Server {
             Command::Pause(_waiter) => {
                 _ = self.listeners.set_paused(true);
                 while self.read_gateways(now) {}
+                self.journal.release();
             }
             Command::Resume => {
                 // Polling is edge-triggered, so it does not report the queries that arrived during the pause.
                 let kinds = [SocketKind::Datagrams, SocketKind::Listener];
                 let numbers = self.listeners.set_paused(false);
                 self.pending_tokens.extend(numbers.flat_map(|id| kinds.map(|kind| kind.token(id))));
+                self.recover_queries(now);
             }
             Command::Stop => self.is_running = false,
         }
@@ -194,32 +218,32 @@ impl Server {
 
     /// Processes queries that the host stack has passed on. Returns whether there were any.
     fn read_gateways(&mut self, now: Duration) -> bool {
-        let count = self.dns_channel.questions.slots().min(POLL_BUDGET);
-        for _ in 0..count {
-            let Ok(GatewayMessage { visitor, message }) = self.dns_channel.questions.pop() else {
-                break;
-            };
-            if let Some(segment) = self.zones.segment(visitor.host) {
-                let client = ClientKey::Address(segment, visitor.client.ip());
-                let scope = self.listeners.gateway_scope(&self.zones, segment, visitor.client.ip());
-                self.handle_query(&message, &scope, client, Recipient::Gateway(visitor), now);
-            }
+        for _ in 0..self.dns_channel.questions.slots() {
+            let Ok(query) = self.dns_channel.questions.pop() else { break };
+            self.queue_gateway_query(query);
+        }
+        let has_queries = !self.gateway_queries.is_empty();
+        for _ in 0..POLL_BUDGET {
+            let Some(((segment, address), query)) = self.gateway_queries.pop() else { break };
+            let client = ClientKey::Address(segment, address);
+            let scope = self.listeners.gateway_scope(&self.zones, segment, address);
+            self.handle_query(
+                &query.message,
+                &scope,
+                client,
+                Recipient::Gateway(query.visitor),
+                now,
+            );
         }
         self.dns_channel.answers.ring();
-        count > 0
+        has_queries
     }
 
-    /// Returns the queries that wait for an upstream or for records to their sockets, where the next process finds them.
-    fn requeue_forwarded(&self) {
-        for PendingRequest { request, recipient } in
-            self.forwarder.waiters().chain(self.held.iter())
+    fn queue_gateway_query(&mut self, query: GatewayMessage) {
+        if let Some(segment) = self.zones.segment(query.visitor.host)
+            && !self.gateway_queries.push((segment, query.visitor.client.ip()), query)
         {
-            if let Recipient::Datagram(container, client) = *recipient
-                && let Some(listener) = self.listeners.find(container)
-                && let Some(query) = request.encode()
-            {
-                listener.sockets.requeue(&query, client);
-            }
+            self.counters.crowded.add(1);
         }
     }
 
@@ -259,7 +283,7 @@ impl Server {
             (SocketKind::Upstream, socket) => return self.read_upstream(socket, now),
         };
         if has_more {
-            self.pending_tokens.push(token);
+            self.pending_tokens.insert(token);
         }
     }
 
@@ -271,11 +295,16 @@ impl Server {
             let Ok((length, client)) = container.sockets.udp_socket.recv_from(&mut buffer) else {
                 return false;
             };
-            let (scope, recipient) = (container.scope.clone(), Recipient::Datagram(number, client));
-            let client_key = ClientKey::Container(number);
-            self.handle_query(&buffer[..length], &scope, client_key, recipient, now);
+            self.handle_datagram(number, &buffer[..length], client, now);
         }
         true
+    }
+
+    fn handle_datagram(&mut self, number: usize, query: &[u8], client: SocketAddr, now: Duration) {
+        let Some(container) = self.listeners.find(number) else { return };
+        let scope = container.scope.clone();
+        let recipient = Recipient::Datagram(number, client);
+        self.handle_query(query, &scope, ClientKey::Container(number), recipient, now);
     }
 
     /// Answers a query from the zones, or forwards it.
@@ -308,7 +337,8 @@ impl Server {
                 return;
             }
         };
-        self.resolve(PendingRequest { request, recipient }, scope, client, now);
+        let query = PendingRequest { request, recipient, journal_slot: Rc::default() };
+        self.resolve(query, scope, client, now);
     }
 
     fn resolve(
@@ -321,7 +351,7 @@ impl Server {
         if self.may_become_known(scope, &query.request) {
             return self.hold_query(query, scope, client);
         }
-        let PendingRequest { request, recipient } = query;
+        let PendingRequest { ref request, recipient, .. } = query;
         let local_response =
             answer(&self.zones, scope, &request.question, &mut || self.random.next());
         if let Some(response) = local_response {
@@ -338,7 +368,7 @@ impl Server {
             self.counters.refused.add(1);
             return self.reply(recipient, request.respond(Response::of(ResponseCode::Refused)));
         }
-        self.forward(upstreams, client, PendingRequest { request, recipient }, now);
+        self.forward(upstreams, client, query, now);
     }
 
     /// Completes a forwarded query: closes its upstream sockets and sends the response to the waiting clients.
@@ -349,7 +379,7 @@ impl Server {
     }
 
     fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        for PendingRequest { request, recipient } in waiters {
+        for PendingRequest { request, recipient, .. } in waiters {
             self.reply(recipient, request.respond(response.clone()));
         }
         self.dns_channel.answers.ring();
@@ -358,7 +388,8 @@ impl Server {
     fn reply(&mut self, recipient: Recipient, message: Vec<u8>) {
         let is_sent = match recipient {
             Recipient::Gateway(visitor) => {
-                self.dns_channel.answers.push(GatewayMessage { visitor, message }).is_ok()
+                let response = GatewayMessage { visitor, message };
+                self.dns_channel.answers.push_from(visitor.sender_key(), response).is_ok()
             }
             Recipient::Datagram(container, client) => {
                 let listener = self.listeners.find(container);

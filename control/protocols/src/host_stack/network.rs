@@ -76,11 +76,13 @@ impl Network {
     /// Passes a control message to the control thread, if there is one, and any other packet to the TCP/IP stack.
     pub(super) fn receive(&mut self, punted: &mut Punted, output: &mut StackOutput, now: Nanos) {
         self.counters.received.add(1);
+        let sender = punted.from;
         let packet = &mut punted.packet;
         let result = match &mut output.event_senders {
             Some(event_senders) if is_control_message(packet) => event_senders.receive(punted),
-            _ if packet.offload.is_super() => self.receive_gso(packet, output, now),
-            _ => complete_checksum(packet).and_then(|()| self.accept(packet.data(), output, now)),
+            _ if packet.offload.is_super() => self.receive_gso(packet, sender, output, now),
+            _ => complete_checksum(packet)
+                .and_then(|()| self.accept(packet.data(), sender, output, now)),
         };
         if let Err(reason) = result {
             self.counters.drops.of(reason).add(1);
@@ -96,6 +98,7 @@ impl Network {
     fn receive_gso(
         &mut self,
         packet: &Packet,
+        sender: PortId,
         output: &mut StackOutput,
         now: Nanos,
     ) -> Result<(), Reason> {
@@ -105,16 +108,22 @@ impl Network {
         let outcome = (0..segmentation.count()).try_for_each(|index| {
             let result = segmentation.write(index, packet.data(), &mut scratch, Finish::Complete);
             let (len, _) = result.map_err(|_| BAD_OFFLOAD)?;
-            self.accept(scratch.get(..len).unwrap_or_default(), output, now)
+            self.accept(scratch.get(..len).unwrap_or_default(), sender, output, now)
         });
         output.scratch = scratch;
         outcome
     }
 
     /// Delivers a frame that passes the ingress filter and its class's quota.
-    fn accept(&mut self, frame: &[u8], output: &mut StackOutput, now: Nanos) -> Result<(), Reason> {
+    fn accept(
+        &mut self,
+        frame: &[u8],
+        sender: PortId,
+        output: &mut StackOutput,
+        now: Nanos,
+    ) -> Result<(), Reason> {
         let info = filter::classify(&self.config, frame).ok_or(drops::UNANSWERABLE)?;
-        if !self.quotas.try_admit(info.class, now) {
+        if !self.quotas.try_admit(info.class, sender, now) {
             return Err(drops::PUNT_LIMIT);
         }
         let dns_addresses = self.dns_addresses(&info, output);

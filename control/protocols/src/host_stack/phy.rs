@@ -79,7 +79,9 @@ impl StackOutput {
     /// Passes a DNS query to the DNS thread. Returns whether the ring had room.
     pub(super) fn send_query(&mut self, message: GatewayMessage, counters: &Counters) -> bool {
         let channel = self.dns_channel.as_mut();
-        let is_queued = channel.is_some_and(|channel| channel.questions.push(message).is_ok());
+        let is_queued = channel.is_some_and(|channel| {
+            channel.questions.push_from(message.visitor.sender_key(), message).is_ok()
+        });
         let counter =
             if is_queued { &counters.questions } else { counters.drops.of(drops::HANDOFF_FULL) };
         counter.add(1);

@@ -1,8 +1,11 @@
 //! Per-network rate limits on packets for the host stack, one per traffic class (control-plane
 //! policing).
 
+use std::collections::BTreeMap;
+
+use dataplane::ids::PortId;
 use dataplane::time::Nanos;
-use pipelines::tables::rate_limit::RateLimiter;
+use pipelines::tables::rate_limit::{LoadMeter, RateLimiter};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
@@ -21,19 +24,24 @@ pub(super) enum Class {
 
 /// One rate limiter per class, so that a flood of one class cannot starve the others.
 #[derive(Debug)]
-pub(super) struct Quotas([RateLimiter; 7]);
+pub(super) struct Quotas {
+    classes: [RateLimiter; 7],
+    senders: BTreeMap<PortId, LoadMeter>,
+}
 
 impl Quotas {
     /// Creates the limiters. The rates are in packets per second, and each burst size is a tenth of the rate.
     pub(super) fn new() -> Self {
         let (neighbor, fragment, icmp, tcp, udp, other) = (500, 2000, 500, 2000, 1000, 50);
         // In the order of `Class`.
-        Self([neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other].map(RateLimiter::new))
+        let rates = [neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other];
+        Self { classes: rates.map(RateLimiter::new), senders: BTreeMap::new() }
     }
 
     /// Takes a token from the class's rate limiter. Returns false if the class is over its limit.
-    pub(super) fn try_admit(&self, class: Class, now: Nanos) -> bool {
-        self.0[class as usize].admits(now)
+    pub(super) fn try_admit(&mut self, class: Class, sender: PortId, now: Nanos) -> bool {
+        let is_light = self.senders.entry(sender).or_default().count(class == Class::DnsQuery, now);
+        self.classes[class as usize].admits_sender(is_light, now)
     }
 }
 

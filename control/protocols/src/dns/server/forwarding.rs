@@ -37,20 +37,24 @@ impl Server {
         waiter: PendingRequest,
         now: Duration,
     ) {
-        let request = waiter.request.clone();
+        let request = &waiter.request;
         if upstreams.is_empty() {
             self.counters.failed.add(1);
             return self
                 .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
-        let (key, random) = (Key::new(upstreams, &request), &mut || self.random.next());
-        match self.forwarder.ask(key, &request, (client, waiter), random, now) {
+        let (key, random) = (Key::new(upstreams, request), &mut || self.random.next());
+        match self.forwarder.ask(key, request, (client, waiter.clone()), random, now) {
             QueryOutcome::Known(waiter, response) => {
                 self.counters.cached.add(1);
                 self.reply_to_all(vec![waiter], &response);
             }
-            QueryOutcome::Waits => self.counters.forwarded.add(1),
+            QueryOutcome::Waits => {
+                self.record_waiting(&waiter);
+                self.counters.forwarded.add(1);
+            }
             QueryOutcome::Begun(query_id) => {
+                self.record_waiting(&waiter);
                 self.counters.forwarded.add(1);
                 self.send_upstream(query_id, None);
             }

@@ -8,23 +8,15 @@ use dataplane::ids::SegmentId;
 
 use super::{ClientKey, PendingRequest, Server};
 use crate::dns::answer::lowercase_name;
+use crate::dns::fair_queue::FairQueue;
 use crate::dns::message::Request;
 use crate::dns::zone::TASKS_PREFIX;
-
-/// Further queries are dropped, and their clients repeat them.
-const MAX_HELD_QUERIES: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct HeldQueries {
     /// The VNIs of the networks whose records are awaited.
     pub(super) incomplete_vnis: BTreeSet<u32>,
-    queries: Vec<(PendingRequest, Vec<SegmentId>, ClientKey)>,
-}
-
-impl HeldQueries {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.queries.iter().map(|(query, ..)| query)
-    }
+    queries: FairQueue<ClientKey, (PendingRequest, Vec<SegmentId>)>,
 }
 
 impl Server {
@@ -52,16 +44,16 @@ impl Server {
         scope: &[SegmentId],
         client: ClientKey,
     ) {
-        if self.held.queries.len() < MAX_HELD_QUERIES {
-            self.held.queries.push((query, scope.to_vec(), client));
-        } else {
+        self.record_waiting(&query);
+        if !self.held.queries.push(client, (query, scope.to_vec())) {
             self.counters.lost.add(1);
         }
     }
 
     /// Resolves the held queries again, after a change of the names or of the awaited networks.
     pub(super) fn retry_held_queries(&mut self, now: Duration) {
-        for (query, scope, client) in std::mem::take(&mut self.held.queries) {
+        let mut queries = std::mem::take(&mut self.held.queries);
+        while let Some((client, (query, scope))) = queries.pop() {
             self.resolve(query, &scope, client, now);
         }
     }

@@ -63,7 +63,7 @@ impl Network {
         now: Nanos,
     ) {
         let GatewayMessage { visitor, message } = response;
-        if visitor.network != self.unique_id {
+        if ![self.unique_id, GatewayClient::BEFORE_START].contains(&visitor.network) {
             // The query arrived in a removed network that had the same port ID.
             return;
         }
