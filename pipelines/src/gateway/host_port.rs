@@ -98,7 +98,10 @@ fn forward_from_kernel<T: Trace>(
         return_path::track_request::<T>(state, tables, from, Entry::Gateway, packet)?;
     }
     via_kernel::end_superseded_connection(state, tables, from, packet);
-    addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
+    addresses = match nat::ftp::open_data_connection::<T>(state, from, addresses, packet)? {
+        Some(addresses) => addresses,
+        None => nat::translate::<T>(state, tables, from, addresses, packet)?,
+    };
     if addresses.destination == from.gateway_mac {
         reject::reject_unserved::<T>(state, tables, from, packet)?;
         return super::answer::<T>(state, tables, from, addresses, packet);

@@ -3,7 +3,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::ethernet;
@@ -86,6 +86,7 @@ pub(crate) fn forward_external<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     published: &Published,
+    from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
     let Some(error) = IcmpError::of(packet) else { return Continue(()) };
@@ -93,8 +94,7 @@ pub(crate) fn forward_external<T: Trace>(
     let protocol = error.inner.protocol;
     let frontend = Frontend::at(protocol, service);
     let lookup_in = |segment| Lookup { segment, protocol, client, way: Target::ToService(service) };
-    let networks = published.networks(frontend);
-    let segment = published::network_of(state, networks, SegmentId::NONE, lookup_in);
+    let segment = published::network_of(state, published, frontend, from, lookup_in);
     let Some(segment) = segment.filter(|_| tables.is_entry(service.address)) else {
         return Continue(());
     };

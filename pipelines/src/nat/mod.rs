@@ -9,6 +9,7 @@ pub mod abort;
 mod client_snat;
 mod connect;
 mod errors;
+pub(crate) mod ftp;
 mod prefetch;
 pub mod published;
 pub(crate) mod reject;

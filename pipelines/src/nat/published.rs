@@ -28,7 +28,7 @@ use dataplane::wire::{ethernet, protocol, tcp};
 use super::connect::{Request, find_or_create};
 use super::reject::reject_client;
 use super::translate::{Flow, apply_translation};
-use super::{abort, client_snat, errors, via_kernel};
+use super::{abort, client_snat, errors, ftp, via_kernel};
 use crate::bridge::mss;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -84,12 +84,12 @@ pub(crate) fn load_balance<T: Trace>(
     let flow =
         fragment.map_or_else(|| Flow::of(packet), |fragment| Flow::read(packet, fragment.headers));
     let Some(flow) = flow else {
-        return errors::forward_external::<T>(state, tables, published, packet);
+        return errors::forward_external::<T>(state, tables, published, from, packet);
     };
     let Ends { source: client, destination } = flow.tuple;
     let frontend = Frontend::at(flow.protocol(), destination);
     let lookup_in = |segment| flow.ct_key(segment, client, Target::ToService(destination));
-    let segment = network_of(state, published.networks(frontend), from.segment, lookup_in);
+    let segment = network_of(state, published, frontend, from, lookup_in);
     let Some(segment) = segment.filter(|_| tables.is_entry(destination.address)) else {
         return Continue(());
     };
@@ -138,15 +138,21 @@ pub(crate) fn load_balance<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// The network of a connection to a published port, among the port's `networks`. A connection never changes its network: if the kernel has
-/// chosen one, the packet comes from there (`ingress`), and otherwise conntrack has it.
+/// The network of a connection to a published port. A connection never changes its network: if the kernel has
+/// chosen one, the packet comes from there, and otherwise conntrack has it.
 #[inline(always)]
 pub(super) fn network_of(
     state: &WorkerState,
-    networks: &[(Frontend, SegmentId)],
-    ingress: SegmentId,
+    published: &Published,
+    frontend: Frontend,
+    from: &Origin<'_>,
     lookup_in: impl Fn(SegmentId) -> Lookup,
 ) -> Option<SegmentId> {
+    let ingress = from.segment;
+    if from.services.is_some_and(|services| services.is_former(frontend)) {
+        return Some(ingress);
+    }
+    let networks = published.networks(frontend);
     let &(_, first) = networks.first()?;
     if networks.len() == 1 {
         return Some(first);
@@ -219,6 +225,7 @@ pub(crate) fn receive_relayed<T: Trace>(
             };
         };
         entry.note(Event::of(flow.tcp_flags, false), state.tick);
+        ftp::inspect_reply(state, from, &entry.connection, packet)?;
         return send_external(tables, from, entry.connection.station, packet);
     }
     let frontend = Frontend::at(flow.protocol(), destination);
@@ -265,6 +272,7 @@ pub(crate) fn translate_reply<T: Trace>(
     if let Some((egress, _)) = path {
         too_big::answer::<T>(state, from, (egress, tables.port(egress.port)), packet)?;
     }
+    ftp::inspect_reply(state, from, connection, packet)?;
     apply_translation::<T>(state, connection, flow, tuple, packet);
     if let Some(port) = tables.peer_at(connection.service.address) {
         mss::clamp::<T>(state, from.port, tables.port(port), packet);

@@ -29,7 +29,7 @@ use crate::packet::headers::header_mut;
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::Tables;
-use crate::tables::conntrack::{Target, probe};
+use crate::tables::conntrack::{Lookup, Target, probe};
 use crate::tables::fragments::Translation;
 use crate::tables::host::Entry;
 use crate::tables::published::Frontend;
@@ -73,9 +73,19 @@ pub(crate) fn balance_at_vip<T: Trace>(
 ) -> Step {
     let find_frontend = |parsed: NatPacket| {
         let (protocol, vip) = parsed.request_target();
-        let frontend = from.services?.frontend_of(Listener { protocol, socket: vip })?;
-        let address = tables.host.entry_for(vip.address)?.frontend_address(frontend.slot);
-        Some((parsed, Socket { address, port: frontend.port }, tables.published.as_deref()?))
+        let listener = Listener { protocol, socket: vip };
+        let current = from.services?.frontend_of(listener)?;
+        let host = tables.host.entry_for(vip.address)?;
+        let socket_of =
+            |Frontend { slot, port, .. }| Socket { address: host.frontend_address(slot), port };
+        let has_connection = |socket: &Socket| {
+            let way = Target::ToService(*socket);
+            let lookup = Lookup { segment: from.segment, protocol, client: parsed.client(), way };
+            state.connections.find(&lookup, state.tick).is_some()
+                || state.connections.find_ended(&lookup, state.tick).is_some()
+        };
+        let former = from.services?.former_frontends(listener).map(socket_of).find(has_connection);
+        Some((parsed, former.unwrap_or(socket_of(current)), tables.published.as_deref()?))
     };
     let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(find_frontend) else {
         return Continue(());
@@ -182,6 +192,14 @@ impl NatPacket {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.destination),
             Self::Error(error) => (error.inner.protocol, error.inner_tuple.source),
+        }
+    }
+
+    /// The source of a request. For an ICMP error, it is taken from the quoted reply.
+    fn client(&self) -> Socket {
+        match self {
+            Self::Packet(_, ends) => ends.source,
+            Self::Error(error) => error.inner_tuple.destination,
         }
     }
 

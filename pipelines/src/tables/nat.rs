@@ -34,6 +34,9 @@ impl Tables {
         if let Some(service) = services.find(Listener { protocol, socket: service }) {
             return service.backend_at(backend).is_some_and(|backend| backend.station == mac);
         }
+        if let Some(ftp) = services.ftp_service(protocol, service) {
+            return ftp.backends().iter().any(|server| server.station == mac);
+        }
         if self.is_client_snat(connection) {
             return true;
         }

@@ -1,18 +1,23 @@
 //! The services of a network: their VIPs, backends and load-balancing method.
 
 mod difference;
+mod former_ports;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::protocol::TCP;
 
 use crate::packet::address::{Address, Socket};
 use crate::tables::conntrack::{Connection, IdleTimeout};
 use crate::tables::maglev::{Candidate, Ring, mix};
 use crate::tables::port_filter::PortFilter;
 use crate::tables::published::Frontend;
+
+/// The port of FTP's control connections.
+pub(crate) const FTP_PORT: u16 = 21;
 
 /// The services of one network. All lists are sorted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -31,8 +36,10 @@ pub struct Services {
     pub(crate) has_no_health_checks: bool,
     /// The VIP and port of each published service, with its first published port.
     frontends: Vec<(Listener, Frontend)>,
-    /// The pairs of `frontends`, sorted by published port.
+    /// Each published port with its VIP and port.
     vips: Vec<(Frontend, Listener)>,
+    /// Pairs that were in `frontends` and [may still have connections](former_ports), the latest first.
+    former: Vec<(Listener, Frontend)>,
 }
 
 /// The protocol, VIP and port of a service.
@@ -147,6 +154,7 @@ impl Services {
             has_no_health_checks,
             frontends,
             vips,
+            former: Vec::new(),
         }
     }
 
@@ -159,12 +167,14 @@ impl Services {
     /// Sets the published ports, or ranges, that the kernel translates to each listener.
     #[must_use]
     pub fn with_frontends(self, pairs: impl IntoIterator<Item = (Listener, Frontend)>) -> Self {
-        let mut vips: Vec<_> = pairs.into_iter().map(|(vip, frontend)| (frontend, vip)).collect();
+        let mut frontends = Vec::from_iter(pairs);
+        let mut vips: Vec<_> = frontends.iter().map(|&(vip, frontend)| (frontend, vip)).collect();
         // A service can have several VIPs of one IP version. The kernel translates to the first.
         vips.sort_by_key(|(frontend, _)| *frontend);
         vips.dedup_by_key(|(frontend, _)| *frontend);
-        let mut frontends: Vec<_> = vips.iter().map(|&(frontend, vip)| (vip, frontend)).collect();
-        frontends.sort_unstable();
+        frontends.retain(|&(vip, frontend)| vips.binary_search(&(frontend, vip)).is_ok());
+        frontends.sort_by_key(|(vip, _)| *vip);
+        frontends.dedup_by_key(|(vip, _)| *vip);
         Self { frontends, vips, ..self }
     }
 
@@ -185,6 +195,12 @@ impl Services {
         let is_in_range = Frontend { port: first.port, ..frontend } == first
             && frontend.port - first.port <= self.published(first)?.extra_ports;
         is_in_range.then(|| Socket { port: socket.port + (frontend.port - first.port), ..socket })
+    }
+
+    /// The published FTP service to which a connection to this VIP and port may belong, as a data connection.
+    pub(crate) fn ftp_service(&self, protocol: u8, data: Socket) -> Option<&Arc<Service>> {
+        let control = Listener { protocol, socket: Socket { port: FTP_PORT, ..data } };
+        self.published(self.frontend_of(control).filter(|_| protocol == TCP)?)
     }
 
     /// The service at a listener.
@@ -236,6 +252,8 @@ impl Services {
         self.listeners.iter().map(listener_key).eq(other.listeners.iter().map(listener_key))
             && self.published.iter().map(frontend_key).eq(other.published.iter().map(frontend_key))
             && self.frontends == other.frontends
+            && self.vips == other.vips
+            && self.former == other.former
             && self.has_no_health_checks == other.has_no_health_checks
     }
 

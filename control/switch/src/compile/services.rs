@@ -104,6 +104,20 @@ fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
     })
 }
 
+/// Whether the connections of a published port that `next` keeps are tracked under `port`, the first one with that target.
+fn tracks_remaining_port(
+    service: &model::Service,
+    next: &config::Service,
+    port: &ListenerConfig,
+) -> bool {
+    let has_same_target =
+        |other: &&ListenerConfig| (other.protocol, other.port) == (port.protocol, port.port);
+    let mut ports = service.ports.iter().filter(has_same_target);
+    !service.vips.is_empty()
+        && ports.next() == Some(port)
+        && ports.any(|other| still_publishes(next, other))
+}
+
 fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
     first.start() <= second.end() && second.start() <= first.end()
 }
@@ -232,7 +246,9 @@ pub(super) fn put_services<'m>(
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let is_retained = next_version(service).is_none_or(|next| still_publishes(next, port));
+        let is_retained = next_version(service).is_none_or(|next| {
+            still_publishes(next, port) || tracks_remaining_port(service, next, port)
+        });
         let (compile, old_table) = (&compile, &old_table);
         base_frontends(port).map(move |frontend| {
             let old_service = old_table.published(frontend);
@@ -240,7 +256,7 @@ pub(super) fn put_services<'m>(
             (frontend, compile(service, port, scope, is_retained, old_service))
         })
     });
-    let frontends = vip_ports().flat_map(|(service, port)| {
+    let frontends = ports().flat_map(|(service, port)| {
         base_frontends(port).filter_map(|frontend| {
             let vip = service.vips.iter().find(|vip| vip.is_ipv4() == frontend.is_v4)?;
             let socket = Socket { address: (*vip).into(), port: port.port };
@@ -249,6 +265,7 @@ pub(super) fn put_services<'m>(
     });
     let services = Services::new(listeners, published)
         .with_frontends(frontends)
+        .succeeding(&old_table)
         .with_health_checks(all_services().any(|service| service.spec.health.is_some()));
     let has_services = all_services().next().is_some();
     if had_services == has_services && old_table.is_same(&services) {
