@@ -44,7 +44,9 @@ impl Switch {
     /// what it would reject, and DNS holds queries for unknown names.
     pub fn set_incomplete_networks(&mut self, vnis: BTreeSet<u32>) -> Result<(), SwitchError> {
         self.plane.names().set_incomplete_networks(vnis.clone());
-        if self.peers.paths.incomplete_vnis == vnis {
+        let has_new_fences =
+            vnis.is_empty() && self.plane.fences.end_recovery(self.inventory.model());
+        if self.peers.paths.incomplete_vnis == vnis && !has_new_fences {
             return Ok(());
         }
         let completed_vnis = &self.peers.paths.incomplete_vnis - &vnis;

@@ -136,6 +136,8 @@ impl Switch {
         let seed = [random_u64()?, random_u64()?];
         let mut plane = Plane::start_instance(&alias_prefix, &settings, tables, seed, handoff)?;
         plane.hold_packets()?;
+        cores::warn_of_unpinned(&plane, &cores)?;
+        plane.fences.restore(&config.host.state);
         Ok(Self {
             inventory: Inventory::default(),
             plane,
@@ -159,7 +161,12 @@ impl Switch {
         })
     }
 
-    /// The core that each worker is pinned to; `None` leaves the choice to the scheduler.
+    /// The core that each worker is really pinned to, if any. This wakes the workers.
+    pub fn pinned_cores(&self) -> Result<Vec<Option<usize>>, dataplane::worker::WorkerError> {
+        cores::pinned_cpus(&self.plane, &self.cores)
+    }
+
+    /// The core that was chosen for each worker; `None` leaves the choice to the scheduler.
     pub fn cores(&self) -> &[Option<usize>] {
         &self.cores
     }

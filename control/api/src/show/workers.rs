@@ -51,8 +51,8 @@ impl View {
     /// [`WorkerError::Ended`] if a worker has exited.
     pub fn of(switch: &Switch) -> Result<Self, WorkerError> {
         let uptime_ns = Nanos::from(switch.plane.uptime()).0;
-        let workers = switch.plane.workers().iter().zip(switch.cores());
-        let workers = workers.map(|(handle, &core)| {
+        let workers = switch.plane.workers().iter().zip(switch.pinned_cores()?);
+        let workers = workers.map(|(handle, core)| {
             let (tracing, capturing) = handle.ask(|worker| {
                 let observers = worker.engine().pipeline().state().watch.as_deref();
                 observers.map_or((false, false), |w| (w.teller.is_some(), w.recorder.is_some()))

@@ -41,6 +41,8 @@ impl ClusterSync {
             vnis_by_host: others.map(|(host, _)| (*host, vnis.clone())).collect(),
             deadline: Some(now + GRACE_PERIOD),
         };
+        // A host that the previous process knew to be dead is not awaited, so the switch must know of it first.
+        self.state.avoid_unreachable(local, now);
         self.awaited.update(local, &self.state, now);
     }
 }

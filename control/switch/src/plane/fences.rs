@@ -3,12 +3,14 @@
 //! While a peer's daemon is down, its kernel goes on forwarding flows for the endpoints that it last knew. A new endpoint with the address
 //! of a removed one would receive the packets of the old connections, and could answer them with the old one's permissions.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dataplane::ids::{PortId, SegmentId};
-use model::{Avoidance, Change, Model, Peer};
+use dataplane::ids::PortId;
+use model::{Avoidance, Change, Model};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::{Role, Tables};
@@ -16,41 +18,71 @@ use pipelines::tables::{Role, Tables};
 /// How long a peer may have been silent when it is declared dead.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 const MAX_RELEASED_ADDRESSES: usize = 16_384;
+/// The file in the state directory that holds [`Fences::unknown_by_peer`].
+const FILE_NAME: &str = "fences.json";
+
+/// A network's name, and an address that a local endpoint has given up there.
+type Released = (String, IpAddr);
 
 #[derive(Debug, Default)]
 pub(crate) struct Fences {
-    /// The dead peers that still have endpoints, each with the time at which it was declared dead. The earliest is first.
-    silent_peers: Vec<(PortId, Instant)>,
-    /// The addresses that local endpoints have given up and that a peer may not know of. The earliest is first.
-    released: VecDeque<Released>,
+    /// The releases of the last [`DETECTION_TIME`]. The earliest is first.
+    recent: VecDeque<(Released, Instant)>,
+    /// The releases that each silent peer does not know of, by its name. A silent peer is dead, but still has endpoints.
+    unknown_by_peer: BTreeMap<String, BTreeSet<Released>>,
+    /// The same, with the numbers that the tables use.
+    resolved: Vec<(PortId, Vec<Neighbor>)>,
+    /// Whether this process has yet to learn which peers are silent, so that those of the previous process count as such.
+    is_recovering: bool,
+    state_dir: Option<PathBuf>,
     /// The ports that have a fence in the published tables.
     fenced_ports: Vec<PortId>,
 }
 
-#[derive(Debug)]
-struct Released {
-    segment: SegmentId,
-    address: IpAddr,
-    at: Instant,
-}
-
 impl Fences {
-    /// Records the changes that lead to `model`. Returns whether the silent peers have changed, so that the tables must be published again.
-    pub(crate) fn follow(&mut self, changes: &[Change], model: &Model, now: Instant) -> bool {
-        let old_peers = self.silent_peers.clone();
-        let silent_peers: Vec<_> = model.avoided_peers().filter_map(silent_port).collect();
-        self.silent_peers.retain(|(port, _)| silent_peers.contains(port));
-        for port in silent_peers {
-            if !self.silent_peers.iter().any(|(known, _)| *known == port) {
-                self.silent_peers.push((port, now));
+    /// Takes over the fences of the previous process, at least until [`Fences::end_recovery`].
+    pub(crate) fn restore(&mut self, state_dir: &Path) {
+        if let Ok(bytes) = fs::read(state_dir.join(FILE_NAME)) {
+            match serde_json::from_slice(&bytes) {
+                Ok(stored) => self.unknown_by_peer = stored,
+                Err(error) => tracing::warn!(%error, "cannot read {FILE_NAME}"),
             }
         }
-        changes.iter().for_each(|change| self.record_released(change, now));
-        let earliest = self.silent_peers.first().map_or(now, |(_, since)| *since);
-        let known = self.released.partition_point(|released| released.is_known_at(earliest));
-        let excess = self.released.len().saturating_sub(MAX_RELEASED_ADDRESSES);
-        self.released.drain(..known.max(excess));
-        self.silent_peers != old_peers
+        self.is_recovering = true;
+        self.state_dir = Some(state_dir.to_owned());
+    }
+
+    /// Call it when every peer has answered or is dead. The result is that of [`Fences::follow`].
+    pub(crate) fn end_recovery(&mut self, model: &Model) -> bool {
+        std::mem::take(&mut self.is_recovering) && self.follow(&[], model, Instant::now())
+    }
+
+    /// Records the changes that lead to `model`. Returns whether the fences have changed, so that the tables must be published again.
+    pub(crate) fn follow(&mut self, changes: &[Change], model: &Model, now: Instant) -> bool {
+        self.recent.extend(changes.iter().flat_map(released_by).map(|released| (released, now)));
+        let expired = self.recent.partition_point(|(_, time)| *time + DETECTION_TIME < now);
+        let excess = self.recent.len().saturating_sub(MAX_RELEASED_ADDRESSES);
+        self.recent.drain(..expired.max(excess));
+
+        let mut peers: BTreeSet<_> = silent_peers(model).collect();
+        if self.is_recovering {
+            peers.extend(self.unknown_by_peer.keys());
+        }
+        let mut unknown_by_peer = BTreeMap::new();
+        for peer in peers {
+            let mut unknown = self.unknown_by_peer.get(peer).cloned().unwrap_or_default();
+            let room = MAX_RELEASED_ADDRESSES.saturating_sub(unknown.len());
+            unknown.extend(self.recent.iter().take(room).map(|(released, _)| released.clone()));
+            if !unknown.is_empty() {
+                unknown_by_peer.insert(peer.clone(), unknown);
+            }
+        }
+        if unknown_by_peer != self.unknown_by_peer {
+            self.unknown_by_peer = unknown_by_peer;
+            self.store();
+        }
+        let resolved = self.resolve(model);
+        std::mem::replace(&mut self.resolved, resolved) != self.resolved
     }
 
     /// Replaces the fences in tables that are about to be published.
@@ -59,11 +91,10 @@ impl Fences {
             let bars = &mut tables.ports.row_mut(port.index()).bars;
             *bars = bars.without_fences();
         }
-        for (number, &(peer, since)) in self.silent_peers.iter().enumerate() {
-            let unknown = self.released.iter().filter(|released| !released.is_known_at(since));
-            let mut ports: Vec<_> = unknown.filter_map(|released| released.owner(tables)).collect();
-            if !ports.is_empty() && matches!(tables.port(peer).role, Role::Tunnel(_)) {
-                ports.push(peer);
+        for (number, (peer, addresses)) in self.resolved.iter().enumerate() {
+            let mut ports: Vec<_> = addresses.iter().filter_map(|ip| owner(tables, *ip)).collect();
+            if !ports.is_empty() && matches!(tables.port(*peer).role, Role::Tunnel(_)) {
+                ports.push(*peer);
             }
             for port in ports {
                 let bars = &mut tables.ports.row_mut(port.index()).bars;
@@ -73,34 +104,44 @@ impl Fences {
         }
     }
 
-    fn record_released(&mut self, change: &Change, at: Instant) {
-        let (old, kept) = match change {
-            Change::EndpointRemoved(old) => (old, &[][..]),
-            Change::EndpointChanged { old, new } => (old, &new.addresses[..]),
-            _ => return,
+    fn resolve(&self, model: &Model) -> Vec<(PortId, Vec<Neighbor>)> {
+        let to_neighbor = |(network, address): &Released| {
+            Some(Neighbor { segment: model.networks.get(network)?.id, address: (*address).into() })
         };
-        for net in old.addresses.iter().filter(|net| !kept.contains(net)) {
-            self.released.push_back(Released { segment: old.segment, address: net.addr(), at });
+        let resolved = self.unknown_by_peer.iter().filter_map(|(peer, unknown)| {
+            Some((model.peers.get(peer)?.id, unknown.iter().filter_map(to_neighbor).collect()))
+        });
+        resolved.collect()
+    }
+
+    fn store(&self) {
+        let Some(directory) = self.state_dir.as_deref() else { return };
+        let text = serde_json::to_string(&self.unknown_by_peer).unwrap_or_default();
+        if let Err(error) = base::files::write_private(directory, FILE_NAME, &text) {
+            tracing::warn!(%error, "cannot write {FILE_NAME}");
         }
     }
 }
 
-impl Released {
-    /// Whether a peer that was declared dead at this time has learned of the release.
-    fn is_known_at(&self, declared_dead: Instant) -> bool {
-        self.at + DETECTION_TIME < declared_dead
-    }
-
-    /// The local endpoint that has the address now.
-    fn owner(&self, tables: &Tables) -> Option<PortId> {
-        let Self { segment, address, .. } = *self;
-        let mac = tables.neighbors.find(Neighbor { segment, address: address.into() })?;
-        let port = tables.stations.find(Key::new(segment, mac)?)?;
-        let row = tables.port(port);
-        (matches!(row.role, Role::Endpoint(_)) && !row.bars.is_host_port()).then_some(port)
-    }
+fn released_by(change: &Change) -> Vec<Released> {
+    let (old, kept) = match change {
+        Change::EndpointRemoved(old) => (old, &[][..]),
+        Change::EndpointChanged { old, new } => (old, &new.addresses[..]),
+        _ => return Vec::new(),
+    };
+    let released = old.addresses.iter().filter(|net| !kept.contains(net));
+    released.map(|net| (old.spec.network.clone(), net.addr())).collect()
 }
 
-fn silent_port((peer, avoidance): (&Peer, Avoidance)) -> Option<PortId> {
-    (avoidance == Avoidance::Always && !peer.segments.is_empty()).then_some(peer.id)
+/// The local endpoint that has an address now.
+fn owner(tables: &Tables, address: Neighbor) -> Option<PortId> {
+    let mac = tables.neighbors.find(address)?;
+    let port = tables.stations.find(Key::new(address.segment, mac)?)?;
+    let row = tables.port(port);
+    (matches!(row.role, Role::Endpoint(_)) && !row.bars.is_host_port()).then_some(port)
+}
+
+fn silent_peers(model: &Model) -> impl Iterator<Item = &String> {
+    let dead_peers = model.avoided_peers().filter(|(_, avoidance)| *avoidance == Avoidance::Always);
+    dead_peers.filter(|(peer, _)| !peer.segments.is_empty()).map(|(peer, _)| &peer.spec.name)
 }

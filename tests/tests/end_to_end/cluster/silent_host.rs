@@ -109,11 +109,18 @@ fn the_flows_of_a_silent_host_do_not_reach_a_new_endpoint_with_an_old_address() 
     testbed.on(LIVE).run("endpoint rm app-0");
     create_endpoint(&testbed, 0);
     while receiver.recv(&mut [0]).is_ok() {}
-    let old_drops = testbed.on(LIVE).drops("stale_egress");
-    wait_until("the datagrams are dropped", || {
-        assert!(!arrives());
-        testbed.on(LIVE).drops("stale_egress") > old_drops
-    });
+    let wait_for_drops = |host: Client| {
+        let old_drops = host.drops("stale_egress");
+        wait_until("the datagrams are dropped", || {
+            assert!(!arrives());
+            host.drops("stale_egress") > old_drops
+        });
+    };
+    wait_for_drops(testbed.on(LIVE));
+    testbed.upgrade(LIVE);
+    wait_for_drops(testbed.on(LIVE));
+    wait_for_state(&testbed, "dead");
+    wait_for_drops(testbed.on(LIVE));
     round_trip(&mut other_stream);
     testbed.container(0).assert_pings(address(1), 56);
     let _switch = start_again(&testbed);
