@@ -22,6 +22,12 @@ const MAX_ALLOC_REQUESTS: usize = 128;
 /// Timeout for other hosts to leave an unused network that is being removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for other hosts to return their spare addresses.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same if no host has a block left. Some may have just split theirs.
+const SHORT_RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const CONNTRACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Api {
     pub(crate) async fn allocate_for_object(
@@ -29,6 +35,9 @@ impl Api {
         kind: Kind,
         body: &mut Value,
     ) -> Result<(), ApiResponse> {
+        if kind == Kind::Endpoint {
+            self.await_released_addresses(body).await;
+        }
         let (mut last_request, mut repeats) = (None, 0);
         for _ in 0..MAX_ALLOC_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
@@ -49,6 +58,17 @@ impl Api {
             }
         }
         Ok(())
+    }
+
+    /// Waits until the previous owners of an endpoint's addresses have no entries in the kernel's conntrack table. The change itself
+    /// would block all other requests meanwhile.
+    async fn await_released_addresses(&self, body: &Value) {
+        let Ok(endpoint) = config::Port::from_json(body.clone()) else { return };
+        for address in &endpoint.addresses {
+            while self.daemon.borrow_mut().is_releasing(address.ip) {
+                sleep(CONNTRACK_POLL_INTERVAL).await;
+            }
+        }
     }
 
     /// Removes a network through the cluster's managers. Returns false if the network does not belong to the cluster.
@@ -75,7 +95,29 @@ impl Api {
 
     pub(crate) async fn grant_or_error(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
         self.daemon.borrow().authorize(&request)?;
-        self.request_grant(request).await.map_err(|error| self.grant_error(&error))
+        self.request_with_reclaim(request).await.map_err(|error| self.grant_error(&error))
+    }
+
+    /// Like [`Api::request_grant`]. If no address is left, it makes the other hosts return their spare ones and tries again.
+    async fn request_with_reclaim(&self, request: AllocRequest) -> Result<Grant, GrantError> {
+        let is_exhausted =
+            |result: &_| matches!(result, Err(GrantError::Refused(AllocError::NoAddress { .. })));
+        let mut result = self.request_grant(request.clone()).await;
+        let reclaim = match &request {
+            AllocRequest::Lease { network, v6 } if is_exhausted(&result) => {
+                self.daemon.borrow().reclaim_request(network, *v6)
+            }
+            _ => None,
+        };
+        let Some(reclaim) = reclaim else { return result };
+        let may_have_spares = self.request_grant(reclaim).await.is_ok();
+        let deadline =
+            Instant::now() + if may_have_spares { RECLAIM_TIMEOUT } else { SHORT_RECLAIM_TIMEOUT };
+        while is_exhausted(&result) && Instant::now() < deadline {
+            sleep(RECLAIM_RETRY_INTERVAL).await;
+            result = self.request_grant(request.clone()).await;
+        }
+        result
     }
 
     /// Requests an allocation from the cluster's managers, and applies it locally. No `RefCell` borrow of the daemon is held across the

@@ -288,7 +288,7 @@ impl State {
             }
             AllocRequest::RemoveNetwork { name } => {
                 let result = self.allocations.apply(host, op.clone(), underlay, self.clock.now);
-                result.inspect(|_| _ = self.catalog.networks.remove(name))
+                result.inspect(|_| self.catalog.forget_network(name))
             }
             _ => self.allocations.apply(host, op, underlay, self.clock.now),
         }
@@ -303,13 +303,18 @@ impl State {
         {
             return Err(AllocError::NotHeld);
         }
-        self.catalog.apply(change, self.revision, &mut self.allocations, self.clock.now)?;
+        self.catalog.apply(caller, change, self.revision, &mut self.allocations, self.clock.now)?;
         Ok(Grant::Done)
     }
 }
 
 fn changes_view(op: &AllocRequest) -> bool {
     use AllocRequest::{CreateNetwork, Publish, RemoveNetwork, Unpublish};
+    if let Some(CatalogChange::SplitBlocks(_) | CatalogChange::ReturnSpares { .. }) =
+        CatalogChange::from_request(op)
+    {
+        return false;
+    }
     matches!(op, CreateNetwork { .. } | RemoveNetwork { .. } | Publish { .. } | Unpublish { .. })
 }
 

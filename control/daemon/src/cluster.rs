@@ -30,6 +30,7 @@ pub(crate) mod readiness;
 mod record_cache;
 mod replaced;
 mod services;
+mod shortages;
 pub(crate) mod state;
 pub(crate) mod swarm;
 mod swarm_ipv6;
@@ -214,7 +215,9 @@ impl ClusterSync {
         state.tunnels.invalidate();
         state.swarm.retain_networks(&view);
         let has_left_swarm = view.members.is_empty() && state.is_swarm_node(local);
+        let old_shortages = state.shared.catalog.shortages.clone();
         state.shared.catalog.update(&view);
+        self.allocations.shortages.add_announced(&old_shortages, &state.shared.catalog.shortages);
         let old_view = std::mem::replace(&mut state.shared.view, view);
         (state.warnings, state.local_model_changed) = (WarnOnce::default(), true);
         self.leave_deleted_networks(local, &old_view, has_left_swarm);

@@ -306,6 +306,16 @@ impl Daemon {
         self.cluster.state.missing_allocation(&self.local, kind, body)
     }
 
+    /// Whether an endpoint with this address would block the control thread until the kernel's conntrack table has been searched.
+    pub fn is_releasing(&mut self, address: std::net::IpAddr) -> bool {
+        self.local.switch.host_network.is_releasing(address)
+    }
+
+    /// The request that makes all hosts return their spare addresses of a network, if all of them support that.
+    pub fn reclaim_request(&self, network: &str, v6: bool) -> Option<AllocRequest> {
+        self.cluster.state.reclaim_request(network, v6)
+    }
+
     /// Checks that this host may make a request to the managers.
     pub fn authorize(&self, request: &AllocRequest) -> Result<(), Denial> {
         self.cluster.shared().authorize(&self.local, request)

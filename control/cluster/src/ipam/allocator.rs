@@ -9,6 +9,7 @@ mod catalog;
 mod limits;
 mod request;
 mod restore;
+mod spares;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use super::ranges::{Range, RangeAllocator};
 use crate::HostId;
 
 pub use request::{AllocError, AllocRequest, Grant, NetworkDefinition, SubnetRequest};
+pub use spares::Shortage;
 pub use usage::Usage;
 
 /// The first automatically assigned VNI. Lower ones are left for manual configuration.

@@ -1,6 +1,6 @@
 //! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
 //! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added the
-//! cluster's settings.
+//! cluster's settings, and shortages of addresses.
 //!
 //! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
 //! envelopes, under names that start with `/`. No network has such a name.
@@ -8,24 +8,27 @@
 //! | content | envelope | name |
 //! |---|---|---|
 //! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
-//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings` |
+//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME` |
 //!
 //! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
 //! with their view. A change has its own [permissions](crate::state::permissions), not those of its envelope.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use config::{Problem, is_name};
 use serde::{Deserialize, Serialize};
 
 use crate::HostId;
-use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, NetworkDefinition};
+use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, NetworkDefinition, Shortage};
 
 /// The protocol version that all members need before the catalog can be changed.
 pub const CATALOG_VERSION: u32 = 2;
 /// The protocol version that all members need before the cluster's settings can be changed.
 pub const SETTINGS_VERSION: u32 = 3;
+/// The protocol version since which hosts return their spare addresses in a [`Shortage`].
+pub const SHORTAGE_VERSION: u32 = 3;
 
 /// The cluster's settings.
 #[derive(
@@ -102,6 +105,17 @@ pub enum CatalogChange {
     },
     /// Replaces the cluster's settings. Only managers may request this.
     Configure(ClusterSettings),
+    /// Asks all hosts to return their spare addresses. It is refused if none can have any.
+    AnnounceShortage(Shortage),
+    /// Splits the caller's address blocks into single addresses, which it keeps.
+    SplitBlocks(Shortage),
+    /// Releases unused single addresses of the caller, for immediate use.
+    ReturnSpares {
+        /// The network's name.
+        network: String,
+        /// The addresses.
+        addresses: Vec<IpAddr>,
+    },
 }
 
 /// An object of the catalog, as hosts receive it.
@@ -116,6 +130,8 @@ pub enum CatalogEntry {
     Network(String, u64),
     /// The cluster's settings, if they are not the defaults.
     Settings(ClusterSettings),
+    /// The latest shortage of a network, and the revision at which it was announced.
+    Shortage(Shortage, u64),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +142,9 @@ pub(crate) struct Catalog {
     pub(crate) networks: BTreeMap<String, u64>,
     #[serde(default)]
     settings: ClusterSettings,
+    /// By the network's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    shortages: BTreeMap<String, (Shortage, u64)>,
 }
 
 impl ServiceDefinition {
@@ -170,6 +189,9 @@ impl CatalogChange {
             | Self::UpdateNetwork { .. }
             | Self::BindNode { .. } => CATALOG_VERSION,
             Self::Configure(_) => SETTINGS_VERSION,
+            Self::AnnounceShortage(_) | Self::SplitBlocks(_) | Self::ReturnSpares { .. } => {
+                SHORTAGE_VERSION
+            }
         }
     }
 
@@ -178,7 +200,11 @@ impl CatalogChange {
         match self {
             Self::PutService { expected, .. } | Self::UpdateNetwork { expected, .. } => *expected,
             Self::RemoveService { expected, .. } => Some(*expected),
-            Self::BindNode { .. } | Self::Configure(_) => None,
+            Self::BindNode { .. }
+            | Self::Configure(_)
+            | Self::AnnounceShortage(_)
+            | Self::SplitBlocks(_)
+            | Self::ReturnSpares { .. } => None,
         }
     }
 
@@ -191,6 +217,12 @@ impl CatalogChange {
             }
             Self::RemoveService { name, .. } | Self::UpdateNetwork { name, .. } => is_name(name),
             Self::Configure(_) => true,
+            Self::AnnounceShortage(shortage) | Self::SplitBlocks(shortage) => {
+                is_name(&shortage.network)
+            }
+            Self::ReturnSpares { network, addresses } => {
+                is_name(network) && addresses.len() <= Shortage::MAX_RETURNED
+            }
             Self::BindNode { node, .. } => node.is_within_limits(),
         }
     }
@@ -214,6 +246,7 @@ impl CatalogEntry {
             Self::Node(host, _) => format!("/node/{host}"),
             Self::Network(name, _) => format!("/network/{name}"),
             Self::Settings(_) => SETTINGS_NAME.to_owned(),
+            Self::Shortage(shortage, _) => format!("/shortage/{}", shortage.network),
         };
         NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: to_json(self) }
     }
@@ -223,6 +256,7 @@ impl Catalog {
     /// Applies a change, and sets the changed object's revision to `revision`. An error changes nothing.
     pub(crate) fn apply(
         &mut self,
+        caller: HostId,
         change: CatalogChange,
         revision: u64,
         allocations: &mut Allocations,
@@ -250,6 +284,14 @@ impl Catalog {
             }
             CatalogChange::BindNode { host, node } => _ = self.nodes.insert(host, node),
             CatalogChange::Configure(settings) => self.settings = settings,
+            CatalogChange::AnnounceShortage(shortage) => {
+                allocations.check_has_spares(&shortage)?;
+                self.shortages.insert(shortage.network.clone(), (shortage, revision));
+            }
+            CatalogChange::SplitBlocks(shortage) => allocations.split_blocks(&shortage, caller)?,
+            CatalogChange::ReturnSpares { network, addresses } => {
+                allocations.return_spares(&network, &addresses, caller, now);
+            }
         }
         Ok(())
     }
@@ -268,6 +310,7 @@ impl Catalog {
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
                 CatalogEntry::Settings(settings) => self.settings = settings,
+                CatalogEntry::Shortage(..) => {}
             }
         }
         // Errors are ignored: releasing ports cannot fail, and the managers had already granted these ports without conflict.
@@ -288,8 +331,16 @@ impl Catalog {
         let networks = networks.map(|(name, number)| CatalogEntry::Network(name.clone(), *number));
         let has_settings = self.settings != ClusterSettings::default();
         let settings = has_settings.then_some(CatalogEntry::Settings(self.settings));
-        let entries = services.chain(nodes).chain(networks).chain(settings);
+        let shortages = self.shortages.values().cloned();
+        let shortages =
+            shortages.map(|(shortage, revision)| CatalogEntry::Shortage(shortage, revision));
+        let entries = services.chain(nodes).chain(networks).chain(settings).chain(shortages);
         entries.map(|entry| entry.to_pseudo_network())
+    }
+
+    pub(crate) fn forget_network(&mut self, name: &str) {
+        self.networks.remove(name);
+        self.shortages.remove(name);
     }
 
     pub(crate) fn has_services_in(&self, network: &str) -> bool {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::allocator::{AllocRequest, Grant};
+use super::catalog::CatalogChange;
 
 /// A contiguous, inclusive range of a network's addresses that this host may assign.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -69,6 +70,12 @@ impl HeldGrants {
     }
 
     pub(crate) fn apply_release(&mut self, op: &AllocRequest) {
+        if let Some(CatalogChange::ReturnSpares { network, addresses }) =
+            CatalogChange::from_request(op)
+        {
+            self.slices
+                .retain(|block| block.network != network || !addresses.contains(&block.first));
+        }
         match op {
             AllocRequest::Return { network, first } => {
                 self.slices.retain(|block| block.network != *network || block.first != *first);

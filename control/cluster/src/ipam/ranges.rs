@@ -118,6 +118,11 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
+    /// Whether a number is a block of its own.
+    pub(crate) fn is_single(&self, number: u128) -> bool {
+        self.blocks.get(&number).is_some_and(|block| block.last == number)
+    }
+
     /// Allocates `range` to `holder` unconditionally, and deletes all blocks that overlap it.
     pub(crate) fn reassign(&mut self, range: Range, holder: Holder) {
         while let Some((first, _)) = self.last_overlapping(range) {

@@ -133,6 +133,9 @@ impl View {
                 self.check_worker_may_change_network(name)?;
                 if has_swarm_keys(settings) { Err(Denial::Administration) } else { Ok(()) }
             }
+            CatalogChange::AnnounceShortage(_)
+            | CatalogChange::SplitBlocks(_)
+            | CatalogChange::ReturnSpares { .. } => Ok(()),
             CatalogChange::BindNode { .. } | CatalogChange::Configure(_) => {
                 Err(Denial::Administration)
             }

@@ -13,7 +13,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
-//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings in the catalog; the network keys `swarm` and `swarm_subnet` |
+//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; the network keys `swarm` and `swarm_subnet` |
 
 use std::collections::BTreeMap;
 

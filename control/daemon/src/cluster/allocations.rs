@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use cluster::ipam::allocator::{AllocError, AllocRequest, Grant};
+use cluster::ipam::allocator::{AllocError, AllocRequest, Grant, Shortage};
 use cluster::ipam_client::local_pool::{
     self, PendingGrant, REFUSAL_RETRY_INTERVAL, release_request,
 };
@@ -22,6 +22,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::ingress_ports::to_allocate;
 use super::networks::create_request;
 use super::services::resolved_spec;
+use super::shortages::Shortages;
 use super::state::{ClusterState, SharedState};
 use crate::Kind;
 use crate::reconcile::{ClusterHooks, LocalState};
@@ -33,6 +34,7 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
     refused: Vec<(AllocRequest, Instant)>,
+    pub(super) shortages: Shortages,
 }
 
 impl SharedState {
@@ -164,9 +166,10 @@ impl ClusterState {
 }
 
 impl AllocationRequests {
-    /// Whether any request that the managers refused is due for a retry.
+    /// Whether any request that the managers refused is due for a retry, or a step of a shortage is.
     pub(super) fn is_retry_due(&self) -> bool {
-        self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
+        !self.shortages.is_empty()
+            || self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
     }
 
     /// Requests the allocations that this host needs and releases unused ones. Does nothing while earlier requests await a reply.
@@ -195,6 +198,16 @@ impl AllocationRequests {
                 Ok(Err(grant_error)) => self.on_refusal(local, state, request, &grant_error),
                 Ok(Ok(grant)) => {
                     self.refused.retain(|(old, _)| *old != request);
+                    // The managers lease single addresses only when few are left, so this host should keep none in advance.
+                    if let (
+                        AllocRequest::Lease { network, v6 },
+                        Grant::Addresses { first, last, .. },
+                    ) = (&request, &grant)
+                        && first == last
+                    {
+                        self.shortages.add(Shortage::new(network, *v6));
+                        self.refused.push((request, Instant::now()));
+                    }
                     state.apply_grant(local, grant, &pending);
                 }
                 Err(TryRecvError::Closed) => {}
@@ -242,6 +255,12 @@ impl AllocationRequests {
     /// The allocation and release requests to send, except those that were refused recently.
     fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
+        if !state.releases.is_awaited() {
+            let shortage_requests = self.shortages.next_requests(state, &idle);
+            if !shortage_requests.is_empty() {
+                return shortage_requests;
+            }
+        }
         requests.extend(state.port_requests(local.model()));
         // The managers would refuse the whole batch for a request that they deny.
         requests.retain(|request| {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use base::join_errors;
 use cluster::HostId;
-use cluster::ipam::allocator::NetworkDefinition;
+use cluster::ipam::allocator::{NetworkDefinition, Shortage};
 use cluster::raft::view::View;
 use cluster::state::catalog::{
     CATALOG_VERSION, CatalogEntry, ClusterSettings, ServiceDefinition, SwarmObject,
@@ -24,6 +24,8 @@ pub(super) struct Catalog {
     pub(super) swarm_nodes: BTreeMap<HostId, SwarmObject>,
     pub(super) network_revisions: BTreeMap<String, u64>,
     pub(super) settings: ClusterSettings,
+    /// Each with the revision of its latest announcement.
+    pub(super) shortages: BTreeMap<Shortage, u64>,
     raw_entries: Vec<NetworkDefinition>,
 }
 
@@ -56,6 +58,9 @@ impl Catalog {
                     _ = self.network_revisions.insert(name, revision)
                 }
                 CatalogEntry::Settings(settings) => self.settings = settings,
+                CatalogEntry::Shortage(shortage, revision) => {
+                    _ = self.shortages.insert(shortage, revision)
+                }
                 _ => {}
             }
         }

@@ -88,3 +88,25 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         }
     }
 }
+
+#[test]
+fn spare_addresses_are_taken_back_before_an_endpoint_is_refused() {
+    let testbed = start_cluster(overlay_hosts(&[0, 0, 0]), without_objects);
+    testbed.on(0).run("network create app --driver overlay --subnet 10.67.0.0/25");
+    (1..3).for_each(|host| wait_for_network(&testbed, host, "app"));
+    let create = |host: usize, number: usize| {
+        // The endpoint waits for its namespace, and so needs no device.
+        let name = format!("app-{number}");
+        testbed.on(host).create(
+            "endpoints",
+            &json!({ "name": name, "network": "app", "kind": "veth", "netns": name }),
+        )
+    };
+    let mut addresses = BTreeSet::new();
+    for number in 0..125 {
+        let endpoint =
+            create(number.min(2), number).unwrap_or_else(|error| panic!("{number}: {error}"));
+        assert!(addresses.insert(ip(endpoint["address"][0].as_str().unwrap())), "{endpoint}");
+    }
+    assert_contains(&create(0, 125).unwrap_err(), "no address is left");
+}

@@ -88,7 +88,7 @@ impl Allocations {
         self.block_count() < MAX_BLOCKS
     }
 
-    fn block_count(&self) -> usize {
+    pub(super) fn block_count(&self) -> usize {
         self.subnets().map(|subnet| subnet.blocks.count()).sum()
     }
 }
