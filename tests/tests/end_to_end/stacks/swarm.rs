@@ -48,13 +48,20 @@ impl Swarm {
     /// Runs a command line, again if the swarm is not ready for it. Fails with its standard error.
     pub(super) fn run(&self, host: usize, line: &str) -> Result<(), String> {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        let mut is_repeat = false;
         within(line, Duration::MAX, || {
             let output = self.hosts[host].try_run(line);
             if output.status.success() {
                 return Some(Ok(()));
             }
             let error = String::from_utf8_lossy(&output.stderr).into_owned();
-            let is_transient = TRANSIENT_ERRORS.iter().any(|part| error.contains(part));
+            // The engine lists a network that the first `stack rm` has removed until its local tasks have stopped.
+            let is_removed = is_repeat
+                && error.contains("Failed to remove network")
+                && error.contains("not found");
+            let is_transient =
+                is_removed || TRANSIENT_ERRORS.iter().any(|part| error.contains(part));
+            is_repeat = true;
             (!is_transient || Instant::now() > deadline).then_some(Err(error))
         })
     }
@@ -112,6 +119,10 @@ fn install(machine: &Machine, server: &Path, driver: Driver) {
     if driver == Driver::Heddle {
         machine.run("heddle setup");
         machine.start_heddle();
+        // The CPU weight of the packaged unit. heddle has two seconds to drain a task before the swarm stops it.
+        machine.run(
+            "group=/proc/$(cat /run/heddle.pid)/autogroup; [ ! -e $group ] || echo -10 > $group",
+        );
     }
     // The variable keeps the engine from asking a registry for the image of each task.
     machine
