@@ -13,10 +13,13 @@ const MAX_SIZE: usize = 256;
 /// An exchange that takes longer shows overload, well before its timeout.
 const SLOW_EXCHANGE: Duration = Duration::from_secs(2);
 /// An exchange without a connection counts only for this long, so that unreachable peers do not hold up the others.
-const CONNECT_TIME: Duration = Duration::from_secs(1);
+const CONNECT_TIME: Duration = Duration::from_millis(30);
+/// The same under overload, where handshakes with reachable peers are slow too.
+const OVERLOADED_CONNECT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct Window {
     size: usize,
+    connect_time: Duration,
     running: HashMap<ConnectionId, Running>,
     /// The peers whose exchange is due.
     pub(super) waiting: VecDeque<PeerId>,
@@ -29,7 +32,12 @@ struct Running {
 
 impl Window {
     pub(super) fn new() -> Self {
-        Self { size: INITIAL_SIZE, running: HashMap::new(), waiting: VecDeque::new() }
+        Self {
+            size: INITIAL_SIZE,
+            connect_time: CONNECT_TIME,
+            running: HashMap::new(),
+            waiting: VecDeque::new(),
+        }
     }
 
     pub(super) fn on_connecting(&mut self, conn: ConnectionId, now: Duration) {
@@ -48,8 +56,11 @@ impl Window {
         };
         if now > started_at + SLOW_EXCHANGE {
             self.size = (self.size / 2).max(MIN_SIZE);
+            self.connect_time = OVERLOADED_CONNECT_TIME;
         } else if !self.waiting.is_empty() || self.size < INITIAL_SIZE {
             self.size = (self.size + 1).min(MAX_SIZE);
+        } else {
+            self.connect_time = CONNECT_TIME;
         }
     }
 
@@ -62,7 +73,7 @@ impl Window {
         let connecting = self.running.values().filter(|running| !running.is_connected);
         let mut starts: Vec<_> = connecting.map(|running| running.started_at).collect();
         starts.sort_unstable();
-        Some(*starts.get(excess)? + CONNECT_TIME)
+        Some(*starts.get(excess)? + self.connect_time)
     }
 }
 
@@ -105,7 +116,16 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_peers_delay_the_others_by_a_second() {
+    fn handshakes_count_for_longer_after_a_slow_exchange() {
+        let mut window = with_waiting_peers(INITIAL_SIZE);
+        window.on_connected(ConnectionId(99), Duration::ZERO);
+        window.on_closed(ConnectionId(99), EXCHANGE_TIMEOUT);
+        assert_eq!(start_due(&mut window, EXCHANGE_TIMEOUT).len(), INITIAL_SIZE / 2);
+        assert_eq!(window.next_start(), Some(EXCHANGE_TIMEOUT + OVERLOADED_CONNECT_TIME));
+    }
+
+    #[test]
+    fn unreachable_peers_delay_the_others_only_briefly() {
         let mut window = with_waiting_peers(INITIAL_SIZE + 3);
         assert_eq!(start_due(&mut window, Duration::ZERO).len(), INITIAL_SIZE);
         assert_eq!(window.next_start(), Some(CONNECT_TIME));
