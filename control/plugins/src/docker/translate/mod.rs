@@ -215,9 +215,10 @@ impl<'a> Source<'a> {
     /// The swarm releases a VIP when an update removes its network, but the engines resolve to it until the last task there has stopped.
     /// So it stays, unless the swarm has allocated it again.
     fn vip_in(&self, index: &Index<'_>, network: HeddleNetwork<'_>) -> Vec<IpAddr> {
-        if self.service.network_ids().any(|id| id == network.id) {
-            let mut vips = self.service.vips();
-            return Vec::from_iter(vips.find(|(id, _)| *id == network.id).map(|(_, vip)| vip));
+        // The allocator updates the VIPs some time after the spec.
+        let listed = self.service.vips().find(|(id, _)| *id == network.id).map(|(_, vip)| vip);
+        if listed.is_some() || self.service.network_ids().any(|id| id == network.id) {
+            return Vec::from_iter(listed);
         }
         let old_vips = self.definition_in(network).into_iter().flat_map(|old| &old.vips);
         old_vips.copied().filter(|vip| !index.allocated.contains(&(network.id, *vip))).collect()

@@ -113,6 +113,10 @@ fn removed_network_keeps_its_vip_and_ports_until_its_last_task_has_stopped() {
     let vips = cluster.spec(service("c"), &tasks, "app").vips;
     assert_eq!(vips[0].to_string(), address('b', 2));
 
+    let mut before_allocation = service("c");
+    before_allocation["Endpoint"] = service("bc")["Endpoint"].clone();
+    assert_eq!(cluster.spec(before_allocation, &tasks, "app").vips, vips);
+
     let mut other_task = running("b", 2);
     other_task["ServiceID"] = "s2".into();
     let with_reused_vip = [&tasks[..], &[other_task]].concat();
