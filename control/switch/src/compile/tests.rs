@@ -286,12 +286,14 @@ port 1: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu:
     vlan: None, identity: Some(Identity { mac: 02:42:0a:00:09:02, v4: [10.0.9.2], \
     v6: [fd00:9::2, fe80::42:aff:fe00:902] }), learns: false, bars: Bars(0), \
     mac_limit: 1024, storm: None, messages: Some(RateLimiter { interval_ns: 2000000, \
-    tolerance_ns: 98000000, due_ns: 0 }), policy: None }
+    tolerance_ns: 98000000, due_ns: 0, \
+    load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), policy: None }
 port 2: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), \
     vlan: None, identity: Some(Identity { mac: 02:42:0a:00:09:03, v4: [10.0.9.3], \
     v6: [fd00:9::3, fe80::42:aff:fe00:903] }), learns: false, bars: Bars(0), \
     mac_limit: 1024, storm: None, messages: Some(RateLimiter { interval_ns: 2000000, \
-    tolerance_ns: 98000000, due_ns: 0 }), policy: None }
+    tolerance_ns: 98000000, due_ns: 0, \
+    load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), policy: None }
 station 02:42:0a:00:09:02 in 1: PortId(1)
 station 02:42:0a:00:09:03 in 1: PortId(2)
 neighbor 10.0.9.2 in 1: 02:42:0a:00:09:02

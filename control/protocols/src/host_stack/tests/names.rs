@@ -43,12 +43,13 @@ fn udp_dns_query_and_its_response_are_relayed_through_the_gateway() {
 #[test]
 fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     let mut rig = Rig::new();
-    let valid_query = frames::datagram_to(4, 53, b"question");
-    let mut corrupt_query = valid_query.clone();
+    let mut corrupt_query = frames::datagram_to(4, 53, b"question");
     corrupt_query[L3_OFFSET + 30] ^= 1;
     assert_eq!((rig.exchange(&corrupt_query).len(), rig.dns.questions.slots()), (0, 0));
-    for _ in 0..1031 {
-        assert_eq!(rig.exchange(&valid_query).len(), 0);
+    // One client cannot fill the queue.
+    for client in (10..110).cycle().take(1031) {
+        let [a, b, c, _] = frames::CLIENT_IP;
+        assert_eq!(rig.exchange(&frames::datagram_from([a, b, c, client])).len(), 0);
     }
     assert_eq!(rig.drop_count(dataplane::drops::HANDOFF_FULL), 7);
     assert_eq!(rig.drop_count(drops::PUNT_LIMIT), 0);
