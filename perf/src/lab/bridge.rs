@@ -75,7 +75,12 @@ pub(super) fn attach(lab: &Lab, host: &Container, mtu: u32, members: &[Member<'_
         let bridge = index_of(netlink, BRIDGE)?;
         for (number, member) in members.iter().enumerate() {
             let port = port_name(number);
-            netlink.add_veth(&port, member.device, 1, Some(member.container.netns()))?;
+            netlink.add_veth(
+                &port,
+                member.device,
+                lab.card_queues(),
+                Some(member.container.netns()),
+            )?;
             let index = index_of(netlink, &port)?;
             netlink.set_mtu(index, mtu)?;
             netlink.set_master(index, Some(bridge))?;

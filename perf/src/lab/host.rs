@@ -36,6 +36,7 @@ pub struct Lab {
     cancel: Cancel,
     /// Whether scenarios take a single short measurement instead of several.
     pub(super) is_quick: bool,
+    card_queues: u32,
 }
 
 impl Lab {
@@ -54,7 +55,17 @@ impl Lab {
         let prefix = format!("{LAB_PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
-        Ok(Self { prefix, directory, cancel, is_quick: false })
+        Ok(Self { prefix, directory, cancel, is_quick: false, card_queues: 1 })
+    }
+
+    /// The queues of each veth that stands in for a host's card.
+    pub fn card_queues(&self) -> u32 {
+        self.card_queues
+    }
+
+    /// Sets [`Lab::card_queues`] for the hosts that are created later.
+    pub fn set_card_queues(&mut self, count: u32) {
+        self.card_queues = count;
     }
 
     /// Creates a container. Its namespace's name is the lab's prefix and `name`.

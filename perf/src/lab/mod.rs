@@ -29,6 +29,7 @@ pub mod scenario_overlay;
 pub mod scenario_ports;
 pub mod scenario_secure;
 pub mod scenario_services;
+pub mod server;
 mod small_packets;
 pub mod switch;
 pub(crate) mod systemd;

@@ -139,7 +139,9 @@ impl Underlay {
 
     fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<()> {
         let [(left, name, _), (right, peer, _)] = ends;
-        left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
+        left.netlink(|netlink| {
+            netlink.add_veth(name, peer, lab.card_queues(), Some(right.netns()))
+        })?;
         for (container, device, address) in ends {
             Member { container, device, addresses: &[address] }.configure_device(self.mtu)?;
             self.emulate_basic_nic(container, device)?;

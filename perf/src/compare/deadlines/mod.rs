@@ -4,6 +4,7 @@
 mod cluster;
 mod control;
 mod docker;
+mod floods;
 mod flows;
 mod footprint;
 mod generator;
@@ -14,6 +15,7 @@ mod probe;
 mod requests;
 mod rig;
 mod scale;
+mod server;
 mod swarm;
 mod systemd;
 
@@ -88,10 +90,13 @@ const MEASUREMENTS: &[Measurement] = &[
 /// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
-const SCENARIOS: [Scenario; 4] = [
+const SCENARIOS: [Scenario; 7] = [
     ("docker", 3, docker::time_driver_calls),
     ("swarm", 3, swarm::measure),
     ("systemd", 1, systemd::measure),
+    ("long-stop", 1, systemd::measure_long_stop),
+    ("server", 3, server::measure),
+    ("floods", 3, floods::measure),
     ("scale", 1, scale::measure),
 ];
 

@@ -1,20 +1,24 @@
 //! Measures what a crash, a restart and an upgrade cost on a large host whose heddle runs under systemd, with the packaged unit.
 
-use std::net::Ipv4Addr;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::Results;
 use super::probe::Probe;
-use super::rig::Rig;
+use super::rig::{Rig, in_netns};
+use super::server::start_host;
 use crate::lab::Result;
-use crate::lab::overlay::{DEVICE, Encryption, Family, HostKind, Kind, Plan, Topology, WEB};
+use crate::lab::overlay::{Encryption, Family, Topology, WEB};
+use crate::lab::server::{CONTAINERS, WORKERS_TOML};
 use crate::lab::switch::Switch;
 use crate::lab::systemd::Systemd;
-use crate::lab::underlay::Underlay;
 
-const CONTAINERS: usize = 250;
-const WORKERS: usize = 8;
+const LONG_STOP: Duration = Duration::from_secs(600);
+/// Longer than the lease of offloaded flows.
+const QUICK_LONG_STOP: Duration = Duration::from_secs(40);
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 5;
 const PAUSE_TARGET_MS: f64 = 300.0;
 /// The time between events. A round then takes over 3 s, so that the unit restarts heddle at once after each crash.
@@ -44,6 +48,45 @@ pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()
     Ok(())
 }
 
+/// Counts the established connections that do not carry traffic throughout a long stop and the next start. Each container is an end
+/// of one: to another container, or to the peer's.
+pub(super) fn measure_long_stop(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()> {
+    Systemd::require()?;
+    let host = LargeHost::start(rig, "stopped", None)?;
+    let mut connections = Vec::new();
+    for first in (1..CONTAINERS).step_by(3) {
+        connections.push(host.connect(first, first + 1)?);
+        connections.push(host.connect(first + 2, CONTAINERS)?);
+    }
+    let count = connections.len();
+    let mut use_for = |time| -> Result<()> {
+        let started = Instant::now();
+        while started.elapsed() < time {
+            connections.retain(|ends| round_trip(ends).is_ok());
+            thread::sleep(Duration::from_secs(1));
+            rig.lab.cancel().check()?;
+        }
+        Ok(())
+    };
+    use_for(2 * ROUND_TRIP_TIMEOUT)?;
+    host.systemd.systemctl("stop heddle")?;
+    use_for(if results.is_quick { QUICK_LONG_STOP } else { LONG_STOP })?;
+    host.systemd.systemctl("start heddle")?;
+    use_for(2 * ROUND_TRIP_TIMEOUT)?;
+    let stalled = (count - connections.len()) as f64;
+    results.add(&format!("{count} connections"), ("stalled", "connections"), stalled, Some(0.5));
+    Ok(())
+}
+
+fn round_trip([client, server]: &[TcpStream; 2]) -> io::Result<()> {
+    for (mut from, mut to) in [(client, server), (server, client)] {
+        from.write_all(&[0])?;
+        to.set_read_timeout(Some(ROUND_TRIP_TIMEOUT))?;
+        to.read_exact(&mut [0])?;
+    }
+    Ok(())
+}
+
 /// A host under systemd with many containers, and a peer with one.
 struct LargeHost<'a> {
     rig: &'a Rig<'a>,
@@ -53,16 +96,7 @@ struct LargeHost<'a> {
 
 impl<'a> LargeHost<'a> {
     fn start(rig: &'a Rig<'a>, name: &str, encryption: Option<Encryption>) -> Result<Self> {
-        let plan = Plan::new(&format!("{name}-"), Underlay::default());
-        let mut plan = plan.host(HostKind::Heddle, CONTAINERS).host(HostKind::Heddle, 1);
-        plan.kind = Kind::plugin_default(encryption.is_some());
-        plan.encryption = encryption;
-        plan.settings.host = format!("workers = {:?}\n", Vec::from_iter(0..WORKERS));
-        let mut hosts = Topology::start(&rig.lab, rig.heddle, plan)?;
-        // New containers all solicit routers at the same moments, and each solicitation is flooded. Older ones do that once an hour.
-        let solicitations = format!("ipv6/conf/{DEVICE}/router_solicitations");
-        (0..CONTAINERS)
-            .try_for_each(|member| hosts.container(member).set_sysctl(&solicitations, "0"))?;
+        let mut hosts = start_host(rig, name, CONTAINERS, WORKERS_TOML, encryption)?;
         hosts.take(0).map_or(Ok(()), Switch::stop)?;
         // The probes' container gets a rate limit, because its flows would otherwise be offloaded and have no pause.
         let port = format!("name = \"{}\"\n", hosts.container(0).name());
@@ -95,6 +129,15 @@ impl<'a> LargeHost<'a> {
             results.add(&workload, ("lost", "packets"), probe.count_lost(rig)? as f64, target);
         }
         Ok(())
+    }
+
+    fn connect(&self, client: usize, server: usize) -> Result<[TcpStream; 2]> {
+        let pair = self.hosts.pair(client, server, Family::V4);
+        let address = SocketAddr::new(pair.address, 0);
+        let listener = in_netns(pair.server, address, &|| TcpListener::bind(address))?;
+        in_netns(pair.client, address, &|| {
+            Ok([TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0])
+        })
     }
 
     fn start_probes(&self) -> Result<[(&'static str, Probe); 4]> {

@@ -48,6 +48,14 @@ impl Sub for Counters {
     }
 }
 
+/// The TCP segments that a namespace has received, and those of them that were out of order.
+pub(crate) fn segment_counts(netns: &Netns) -> Result<[u64; 2], netns::Error> {
+    let read =
+        |file| fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    let text = netns.run(|| read("snmp") + &read("netstat"))?;
+    Ok([snmp_counter(&text, "Tcp:", "InSegs"), snmp_counter(&text, "TcpExt:", "TCPOFOQueue")])
+}
+
 /// Reads a counter from the text of `/proc/net/snmp`, which has a line of names and a line of values per protocol. Zero if it is missing.
 fn snmp_counter(text: &str, protocol: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter(|line| line.starts_with(protocol));

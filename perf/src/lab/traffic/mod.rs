@@ -5,6 +5,7 @@
 //! [`STALL`], and the lab's [`Cancel`] stops it immediately.
 
 pub mod counters;
+pub mod flood;
 pub mod http;
 pub mod inject;
 pub mod listen;
