@@ -19,6 +19,7 @@ pub mod echo;
 mod engine;
 mod firewalld;
 pub mod hostile;
+mod layout;
 mod links;
 mod machine;
 mod namespace;

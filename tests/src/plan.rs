@@ -9,6 +9,7 @@ use dataplane::ids::MacAddr;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::layout::Layout;
 use crate::{DEVICE, Family};
 
 /// The configuration of a test host: its networks and their ports. All `settings` arguments are lines of TOML.
@@ -254,6 +255,7 @@ impl Plan {
         netns: impl Fn(&str) -> String,
     ) -> String {
         let mut toml = host_section(directory, own_netns, "128MiB");
+        toml += Layout::selected().workers_line(&self.host_settings);
         toml.extend([&offload_line(&self.host_settings), &*self.host_settings, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let driver_toml = driver.config_lines(number);

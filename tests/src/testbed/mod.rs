@@ -12,6 +12,7 @@ use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;
 use serde_json::Value;
 
+use crate::layout::Layout;
 use crate::plan::host_section;
 use crate::{Client, TestLock, heddle};
 
@@ -75,7 +76,9 @@ impl Testbed<()> {
     }
 
     fn with_lock(lock: Option<TestLock>) -> Self {
-        Self { topology: (), lab: Lab::new(Cancel::new()).unwrap(), _lock: lock }
+        let mut lab = Lab::new(Cancel::new()).unwrap();
+        lab.set_card_queues(Layout::selected().card_queues());
+        Self { topology: (), lab, _lock: lock }
     }
 
     fn with_topology<T>(self, topology: T) -> Testbed<T> {

@@ -10,6 +10,7 @@ use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
+use crate::layout::Layout;
 use crate::plan::{defaults_to_taps, offload_line};
 use crate::{
     Client, Family, Namespace, Paced, eventually, heddle, service_toml, stdout_of,
@@ -108,6 +109,13 @@ impl TopologyPlan for Plan {
     fn build(self, testbed: Testbed<()>) -> Testbed<Overlay> {
         let kind = if defaults_to_taps() { Kind::Tap } else { Kind::VethByPacketSockets };
         let overlay = Overlay::start(&testbed.lab, &heddle(), with_defaults(self, kind)).unwrap();
+        if overlay.plan().hosts[0] == HostKind::Heddle {
+            Layout::selected().populate(
+                &testbed.lab,
+                overlay.host(0),
+                &Client::new(overlay.api(0)),
+            );
+        }
         testbed.with_topology(overlay)
     }
 }
@@ -270,8 +278,9 @@ impl Testbed<Overlay> {
     }
 }
 
-/// Replaces the plan's default TAPs by `default_kind`, and applies the `HEDDLE_OFFLOAD` environment variable.
+/// Replaces the plan's default TAPs by `default_kind`, and applies the environment variables `HEDDLE_LAYOUT` and `HEDDLE_OFFLOAD`.
 fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
+    plan.settings.host += Layout::selected().workers_line(&plan.settings.host);
     if plan.kind == Kind::Tap {
         plan.kind = default_kind;
         plan.settings.host += &offload_line(&plan.settings.host);

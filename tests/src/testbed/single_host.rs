@@ -13,6 +13,7 @@ use perf::lab::traffic::{Pair, RoundTrips};
 use serde_json::Value;
 
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
+use crate::layout::Layout;
 use crate::raw::MacAndIp;
 use crate::{
     Client, DEVICE, DeviceCounters, Family, NIC, NIC_PEER, Namespace, Plan, TIMEOUT, add_addresses,
@@ -27,6 +28,7 @@ pub struct SingleHost {
     containers: BTreeMap<String, Container>,
     host: Container,
     plan: Plan,
+    has_started: bool,
     #[deref]
     client: Client,
 }
@@ -55,8 +57,14 @@ impl Testbed {
     fn with_plan(empty: Testbed<()>, plan: Plan) -> Self {
         let (host, containers) = (empty.add_namespace("host"), BTreeMap::new());
         let client = empty.client();
-        let mut testbed =
-            empty.with_topology(SingleHost { switch: None, containers, host, plan, client });
+        let mut testbed = empty.with_topology(SingleHost {
+            switch: None,
+            containers,
+            host,
+            plan,
+            has_started: false,
+            client,
+        });
         testbed.create_containers();
         testbed
     }
@@ -174,6 +182,9 @@ impl Testbed {
     pub fn launch_program(&mut self, program: &Path) {
         let switch = Switch::start(&self.lab, self.host(), program, &self.configuration());
         self.topology.switch = Some(switch.unwrap());
+        if !std::mem::replace(&mut self.topology.has_started, true) {
+            Layout::selected().populate(&self.lab, self.host(), &self.topology.client);
+        }
     }
 
     /// Ends heddle.
@@ -253,8 +264,9 @@ impl Testbed {
 
     /// Connects the host's [`NIC`] by a veth to `device` in another namespace, and waits until it is up.
     pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
+        let queues = self.lab.card_queues();
         let add_veth =
-            |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
+            |netlink: &mut Netlink| netlink.add_veth(NIC, device, queues, Some(other.netns()));
         self.host().netlink(add_veth).unwrap();
         self.host().set_up_with_mtu(NIC, mtu);
         other.set_up_with_mtu(device, mtu);

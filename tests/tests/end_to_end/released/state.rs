@@ -10,8 +10,14 @@ use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
 /// rename of a released one.
-const NEW_STATE_NAMES: [&str; 4] =
-    ["cluster-records.json", "heddle.redb selectors", "host.json", "reserve"];
+const NEW_STATE_NAMES: [&str; 6] = [
+    "busy-peers",
+    "cluster-records.json",
+    "fences.json",
+    "heddle.redb selectors",
+    "host.json",
+    "reserve",
+];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
