@@ -280,7 +280,10 @@ impl Testbed<Overlay> {
 
 /// Replaces the plan's default TAPs by `default_kind`, and applies the environment variables `HEDDLE_LAYOUT` and `HEDDLE_OFFLOAD`.
 fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
-    plan.settings.host += Layout::selected().workers_line(&plan.settings.host);
+    // Static keys are per worker, so such a plan sets its own workers.
+    if plan.encryption != Some(Encryption::Given) {
+        plan.settings.host += Layout::selected().workers_line(&plan.settings.host);
+    }
     if plan.kind == Kind::Tap {
         plan.kind = default_kind;
         plan.settings.host += &offload_line(&plan.settings.host);
