@@ -5,6 +5,8 @@
  *                                                     └── heddle_inner ── transit veth ── heddle_outer ──┬── TAP ── heddle_host
  *                                                                                                        └── parent ── heddle_lan, heddle_parent
  *
+ * A guest's TAP is a device of the host, and has the flags of a parent. Its programs are heddle_vm_match and heddle_vm.
+ *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
  * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for
  * a peer carry their flow's slot number instead.
@@ -110,7 +112,7 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
 }
 
 /* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Devices of the host have no service flows. */
-INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now, int has_worker)
+INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now, int has_worker, int is_guest)
 {
     struct packet packet = {.key.device = device};
     if (tunnel) {
@@ -120,7 +122,7 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
     if (!parse(skb, &packet) || (now > table->lease_ns && (!table->lease_ns || packet.tcp_flags & SYN)))
         return MISS;
     int is_from_container = !tunnel && !(device & ON_HOST);
-    if (is_from_container && !is_checksum_in_place(skb, &packet))
+    if ((is_from_container || is_guest) && !is_checksum_in_place(skb, &packet))
         return MISS;
     u64 pair = hash_pair(table, &packet.key), unmarked = hash_unmarked(table, &packet.key, pair), exact = mix(unmarked, packet.ports);
     struct backlog *of_pair = backlog(table, device, pair), *of_exact = backlog(table, device, exact), *own = of_pair;
@@ -166,6 +168,11 @@ INLINE int to_parent(struct skb *skb, u32 index)
     return redirect(index, 0);
 }
 
+INLINE int to_host_device(struct skb *skb, u32 device)
+{
+    return device & PARENT ? to_parent(skb, device & ~(ON_HOST | PARENT)) : redirect(device & ~ON_HOST, REDIRECT_INGRESS);
+}
+
 /* The flag of an skb mark that holds a flow's slot number. It is unambiguous, since no device has PARENT without ON_HOST. */
 #define IS_SLOT PARENT
 
@@ -174,6 +181,22 @@ INLINE u32 slot_mark(const struct table *table, u32 slot)
 {
     u32 hash = table->tags[mask_index(SLOTS, slot)] >> HASH_SHIFT;
     return IS_SLOT | ((hash * SLOTS | slot % SLOTS) & (IS_SLOT - 1));
+}
+
+/* Applies a flow that begins on a parent or on a guest's TAP. Only packets for containers and peers need the transit veth. */
+INLINE int forward_on_host(struct skb *skb, struct table *table, u32 slot)
+{
+    const struct flow *flow = flow_at(table, slot);
+    if ((flow->match.tag && vlan_pop(skb)) || (flow->flags & REWRITES && rewrite(skb, flow)))
+        return TC_DROP;
+    u32 device = flow->result.device, tag = flow->result.tag;
+    if (!(device & ON_HOST)) {
+        skb->mark = flow->result.vni ? slot_mark(table, slot) : device;
+        return redirect_peer(table->transit_outer, 0);
+    }
+    if (tag && vlan_push(skb, tag, __builtin_bswap16(tag >> 16)))
+        return TC_DROP;
+    return to_host_device(skb, device);
 }
 
 INLINE u64 *bypassed(struct table *table, u32 parent)
@@ -185,7 +208,7 @@ INLINE u64 *bypassed(struct table *table, u32 parent)
  *
  * Other software can remove a parent's tc program, or end the chain before it. Its verdict is then left over, and workers get
  * every frame until the program runs again. */
-INLINE int filter(struct skb *skb, u32 device)
+INLINE int filter(struct skb *skb, u32 device, int is_guest)
 {
     struct table *flows = single_entry(&table);
     struct verdict *verdict = single_entry(&verdicts);
@@ -194,14 +217,14 @@ INLINE int filter(struct skb *skb, u32 device)
     if (verdict->device & PARENT)
         *bypassed(flows, verdict->device) = verdict->device;
     u64 now = coarse_nanoseconds();
-    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0, now, 1);
+    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0, now, 1, is_guest);
     verdict->device = device, verdict->slot = slot;
     verdict->stamp = ((now - ADDRESS_BITS) & ~(u64)ADDRESS_BITS) | address_bits(skb);
     return slot == MISS ? -1 : 0;
 }
 
 /* Consumes the filter's verdict. Without a socket, there is no verdict. */
-INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
+INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device, int is_guest)
 {
     struct verdict *verdict = single_entry(&verdicts);
     if (!verdict)
@@ -212,7 +235,7 @@ INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
     verdict->device = 0;
     if (!is_current && !(device & ON_HOST))
         PREFER_TRACKING(skb, &classifiers, 0);
-    return is_current ? copy.slot : classify(skb, flows, device, 0, now, 0);
+    return is_current ? copy.slot : classify(skb, flows, device, 0, now, 0, is_guest);
 }
 
 /* The packet socket filter on heddle's end of a container's veth. */
@@ -221,13 +244,19 @@ SECTION("socket") int heddle_filter(struct skb *skb)
     if (skb->pkt_type == PACKET_OUTGOING)
         return 0;
     PREFER_TRACKING(skb, &filters, 0);
-    return filter(skb, skb->ifindex & ~(ON_HOST | PARENT));
+    return filter(skb, skb->ifindex & ~(ON_HOST | PARENT), 0);
 }
 
 /* The packet socket filter on the parent device of a macvlan or ipvlan network. */
 SECTION("socket") int heddle_lan(struct skb *skb)
 {
-    return skb->pkt_type == PACKET_OUTGOING || skb->pkt_type == PACKET_HOST ? 0 : filter(skb, skb->ifindex | ON_HOST | PARENT);
+    return skb->pkt_type == PACKET_OUTGOING || skb->pkt_type == PACKET_HOST ? 0 : filter(skb, skb->ifindex | ON_HOST | PARENT, 0);
+}
+
+/* The packet socket filter on a guest's TAP. */
+SECTION("socket") int heddle_vm_match(struct skb *skb)
+{
+    return skb->pkt_type == PACKET_OUTGOING ? 0 : filter(skb, skb->ifindex | ON_HOST | PARENT, 1);
 }
 
 /* The tc ingress program on heddle's end of a container's veth. */
@@ -236,7 +265,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     struct table *flows = single_entry(&table);
     if (!flows)
         return TC_NEXT;
-    u32 device = skb->ifindex & ~(ON_HOST | PARENT), slot = take_verdict(skb, flows, device);
+    u32 device = skb->ifindex & ~(ON_HOST | PARENT), slot = take_verdict(skb, flows, device, 0);
     if (slot == MISS)
         return answer_on_device(skb, flows, device) ? redirect(device, 0) : TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
@@ -250,23 +279,30 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     return deliver(skb, flows, flow->result.device);
 }
 
-/* The tc ingress program on the parent device of a macvlan or ipvlan network. */
-SECTION("classifier") int heddle_parent(struct skb *skb)
+INLINE int receive_on_host(struct skb *skb, int is_guest)
 {
-    struct table *flows = skb->pkt_type == PACKET_HOST ? 0 : single_entry(&table);
+    struct table *flows = single_entry(&table);
     if (!flows)
         return TC_NEXT;
     u32 device = skb->ifindex | ON_HOST | PARENT;
     if (*bypassed(flows, device) == device)
         *bypassed(flows, device) = 0;
-    u32 slot = take_verdict(skb, flows, device);
+    u32 slot = take_verdict(skb, flows, device, is_guest);
     if (slot == MISS)
         return answer_on_device(skb, flows, device) ? to_parent(skb, skb->ifindex) : TC_NEXT;
-    const struct flow *flow = flow_at(flows, slot);
-    if ((flow->match.tag && vlan_pop(skb)) || (flow->flags & REWRITES && rewrite(skb, flow)))
-        return TC_DROP;
-    skb->mark = flow->result.device;
-    return redirect_peer(flows->transit_outer, 0);
+    return forward_on_host(skb, flows, slot);
+}
+
+/* The tc ingress program on the parent device of a macvlan or ipvlan network. */
+SECTION("classifier") int heddle_parent(struct skb *skb)
+{
+    return skb->pkt_type == PACKET_HOST ? TC_NEXT : receive_on_host(skb, 0);
+}
+
+/* The tc ingress program on a guest's TAP. The program of `isolate.c` follows it. */
+SECTION("classifier") int heddle_vm(struct skb *skb)
+{
+    return receive_on_host(skb, 1);
 }
 
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
@@ -281,7 +317,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
     u64 now = coarse_nanoseconds();
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, now, 1);
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, now, 1, 0);
     if (slot == MISS) {
         int action = difference ? TC_NEXT : answer_peer(skb, flows, &key, now);
         if (action != TC_NEXT)
@@ -298,7 +334,7 @@ SECTION("classifier") int heddle_host(struct skb *skb)
     struct table *flows = single_entry(&table);
     if (!flows)
         return TC_NEXT;
-    u32 device = (skb->ifindex & ~PARENT) | ON_HOST, slot = classify(skb, flows, device, 0, coarse_nanoseconds(), 1);
+    u32 device = (skb->ifindex & ~PARENT) | ON_HOST, slot = classify(skb, flows, device, 0, coarse_nanoseconds(), 1, 0);
     if (slot == MISS)
         return answer_on_device(skb, flows, device) ? redirect(skb->ifindex, REDIRECT_INGRESS) : TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
@@ -315,7 +351,7 @@ SECTION("classifier") int heddle_outer(struct skb *skb)
     if (!(device & ON_HOST))
         return device ? redirect_peer(skb->ifindex, 0) : TC_DROP;
     skb->mark = 0;
-    return device & PARENT ? to_parent(skb, device & ~(ON_HOST | PARENT)) : redirect(device & ~ON_HOST, REDIRECT_INGRESS);
+    return to_host_device(skb, device);
 }
 
 /* Ingress of the transit veth's end in heddle's namespace. Packets from the host's own stack have no mark, and are dropped. */

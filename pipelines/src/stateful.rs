@@ -16,6 +16,7 @@ use dataplane::memory::{Kind, Layers};
 use dataplane::wire::{ipv4, protocol};
 use zerocopy::network_endian::U16;
 
+use crate::bridge::guest;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::address::Address;
@@ -24,7 +25,7 @@ use crate::packet::rewrite::{Ends, Headers, has_ports};
 use crate::tables::conntrack::{Lookup, Target};
 use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
-use crate::tables::{Role, Tables};
+use crate::tables::{Features, Role, Tables};
 
 /// Declares which packets a stateful pipeline stage inspects. Those must not bypass the stage by the fast path or offload.
 struct Stage {
@@ -40,7 +41,32 @@ struct Stage {
     is_cacheable: bool,
 }
 
-const STAGES: [Stage; 4] = [HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
+const STAGES: [Stage; 5] = [INTERCEPT_STAGE, HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
+
+static DHCP_PORTS: PortFilter = PortFilter::of(&guest::PORTS);
+const NOT_FORWARDING: Features = Features::STANDBY.or(Features::BLOCKED);
+
+/// The [`intercept`](crate::bridge::intercept) step inspects DHCP from and to guests, and every packet of a port that does not forward.
+/// DHCP replies come from trunks and host ports, which take neither the fast path nor the cache.
+const INTERCEPT_STAGE: Stage = Stage {
+    prefilter: |_, from| {
+        if !from.port.bars.has(Features::GUEST.or(NOT_FORWARDING)) {
+            Selection::None
+        } else if from.port.bars.has(NOT_FORWARDING) {
+            Selection::All
+        } else {
+            Selection::Some(Ports { sources: &DHCP_PORTS, destinations: &DHCP_PORTS })
+        }
+    },
+    inspects_packet: |_, from, flow| {
+        from.port.bars.has(NOT_FORWARDING)
+            || flow.protocol == protocol::UDP && guest::PORTS.contains(&flow.tuple.destination.port)
+    },
+    inspects_pair: |_, tables, pair| pair.protocol == protocol::UDP && pair.has_guest(tables),
+    // The programs of guests' TAPs have no service flows.
+    prevents_service_flows: |_, tables, pair| pair.has_guest(tables),
+    is_cacheable: false,
+};
 
 /// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
 /// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
@@ -237,6 +263,10 @@ pub(crate) fn prevents_service_flows(
 }
 
 impl AddressPair {
+    fn has_guest(&self, tables: &Tables) -> bool {
+        self.ports.iter().any(|port| tables.port(*port).bars.has(Features::GUEST))
+    }
+
     fn has_policy(&self, tables: &Tables) -> bool {
         self.ports.iter().any(|port| tables.port(*port).policy.is_some())
     }

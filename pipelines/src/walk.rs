@@ -96,8 +96,9 @@ pub(crate) fn decide<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    // 2. Check that the sender may send the frame, and learn its MAC address. Frames from a host's kernel have their
-    // own steps.
+    // 2. Check that the sender may send the frame, and learn its MAC address. Control frames of guests and cards,
+    //    and frames from a host's kernel, have their own steps.
+    bridge::intercept(state, tables, from, addresses, packet)?;
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
     host_port::handle_kernel_frame::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;

@@ -27,7 +27,7 @@ pub struct DoctorInput {
     /// The services and swarm tasks that heddle cannot serve.
     #[serde(default)]
     pub unserved: Vec<Check>,
-    /// Warnings about ports whose frames reach the host, and about an underlay that is not on the swarm's data path.
+    /// Warnings about loops, about devices whose frames pass no ACL, and about an underlay that is not on the swarm's data path.
     #[serde(default)]
     pub device_warnings: Vec<Check>,
 }
@@ -85,7 +85,14 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let underlay = daemon.underlay_override();
     let underlay =
         underlay.map(|found| Check::new("swarm", "data path").warn(found.problem, found.fix));
-    ports.chain(underlay).collect()
+    let loops = daemon.switch().loops().iter().map(|(port, other)| {
+        Check::new("loop", port).warn(
+            format!("it forms a loop with `{other}`, so it is blocked"),
+            "remove one of the two links, bond them, or run STP on the switch",
+        )
+    });
+    let bridges = doctor::check_bridge_acls(daemon.switch().inventory.model());
+    ports.chain(underlay).chain(loops).chain(bridges).collect()
 }
 
 fn daemon_setup(daemon: &Daemon) -> Setup {

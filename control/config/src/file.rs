@@ -17,8 +17,8 @@ use crate::underlay::encryption::{ENCRYPTION, Encryption};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
 use crate::{
-    NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote, Routing, Routings,
-    SERVICE, Service,
+    Guest, NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote, Routing,
+    Routings, SERVICE, Service,
 };
 
 /// Maximum size of a configuration file.
@@ -65,6 +65,8 @@ pub struct ConfigFile {
     pub config: Config,
     /// The routing keys of the file's networks.
     pub routings: Routings,
+    /// The guests. Their endpoints are among [`Config::ports`].
+    pub guests: Vec<Guest>,
     /// `host.route_swarm_subnets`.
     pub routes_swarm_subnets: bool,
 }
@@ -132,7 +134,8 @@ impl ConfigFile {
         Self::parse(&text, &name)
     }
 
-    fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
+    /// Parses a configuration. `file_name` is used in error messages.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         if text.len() > MAX_FILE_BYTES {
             let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
@@ -154,7 +157,9 @@ impl ConfigFile {
                 Fields::read(node, Path::default(), &HOST, &mut Vec::new(), read)
             });
             let routes_swarm_subnets = routes_swarm_subnets.unwrap_or(true);
-            return Ok(Self { config, routings: routings.collect(), routes_swarm_subnets });
+            let ports = table_list(&root, "port", &mut problems);
+            let guests = ports.iter().filter_map(Guest::from_node).collect();
+            return Ok(Self { config, routings: routings.collect(), guests, routes_swarm_subnets });
         }
         let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
         Err(Report::at(file_name, text, problems.into_iter().map(locate).collect()))

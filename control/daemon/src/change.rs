@@ -78,7 +78,7 @@ impl Daemon {
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
         kind.validate(&mut body)?;
         self.cluster.join_network(&mut self.local, &body)?;
-        if kind == Kind::Endpoint {
+        if kind == Kind::Endpoint && !crate::cluster::moves::is_standby(self.local.model(), &body) {
             self.cluster.state.claim_ipv6(&mut self.local, &body)?;
             self.cluster.claim_addresses(&mut self.local, &body);
         }

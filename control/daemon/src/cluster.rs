@@ -23,6 +23,7 @@ mod hosts;
 pub(crate) mod ingress_ports;
 mod local_records;
 mod members;
+pub(crate) mod moves;
 mod network_updates;
 mod networks;
 mod permissions;
@@ -221,8 +222,18 @@ impl ClusterSync {
         let old_view = std::mem::replace(&mut state.shared.view, view);
         (state.warnings, state.local_model_changed) = (WarnOnce::default(), true);
         self.leave_deleted_networks(local, &old_view, has_left_swarm);
+        self.mark_member_peers(local);
         self.topology.apply_members(local, &mut self.state, &old_view, departed_hosts);
         self.state.publish_records(local);
+    }
+
+    /// Tells the switch which peers are members of the cluster.
+    pub(crate) fn mark_member_peers(&self, local: &mut LocalState) {
+        let names = self.state.shared.view.members.values().map(|member| member.name.clone());
+        let result = local.switch.set_cluster_peers(names.collect());
+        if let Err(error) = local.exit_on_error(result) {
+            tracing::error!(%error, "cannot update the cluster's peers");
+        }
     }
 
     /// Applies a change of liveness. A dead host's records are kept until it returns.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use base::files::write_private;
-use config::{Config, Host, Underlay};
+use config::{ConfigFile, Host, Underlay};
 use switch::underlay_choice::{self, DataPath};
 
 /// The files in the state directory. They let the underlay start on the right device before Docker Engine runs.
@@ -79,14 +79,16 @@ impl SwarmAddresses {
     /// `config` with its [`underlay`](Self::underlay).
     pub(crate) fn complete<'c>(
         &self,
-        config: &'c Config,
+        file: &'c ConfigFile,
         current: Option<&str>,
-    ) -> Cow<'c, Config> {
-        let underlay = config.underlay.as_ref().map(|underlay| self.underlay(underlay, current));
-        if underlay == config.underlay {
-            return Cow::Borrowed(config);
+    ) -> Cow<'c, ConfigFile> {
+        let underlay =
+            file.config.underlay.as_ref().map(|underlay| self.underlay(underlay, current));
+        let mut file = Cow::Borrowed(file);
+        if underlay != file.config.underlay {
+            file.to_mut().config.underlay = underlay;
         }
-        Cow::Owned(Config { underlay, ..config.clone() })
+        file
     }
 
     /// The lines of the configuration `file` that put the underlay on the device `current`, if the swarm's data path is on another.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use config::{Problem, Selectors, Step};
 use dataplane::ids::{MacAddr, Vni};
 use derive_more::Display;
+use ipnet::IpNet;
 use model::store::Edit;
 use model::{Change, Model, Network, Origin, PlanError, Remote, Service, Stored, ipam};
 use serde_json::{Value, json};
@@ -43,11 +44,20 @@ impl Kind {
         match self {
             Self::Network => model.networks.get(name).map(|network| network_json(model, network)),
             Self::Endpoint => model.endpoints.get(name).map(|endpoint| {
-                let mut json = endpoint.spec.to_json();
+                let guest = model.guest(name);
+                let mut json =
+                    guest.map_or_else(|| endpoint.spec.to_json(), |guest| guest.spec.to_json());
                 json["origin"] = json!(endpoint.origin);
                 json[Selectors::KEY] = json!(model.selectors_of(name));
-                json["mac"] = endpoint.mac.to_string().into();
-                json["address"] = endpoint.addresses.iter().map(ToString::to_string).collect();
+                json["mac"] = guest.map_or(endpoint.mac, |guest| guest.mac).to_string().into();
+                if !model.is_standby(name) {
+                    // A lease of the LAN's DHCP server is not part of the definition.
+                    let is_leased = |net: &&IpNet| {
+                        net.addr().is_ipv4() && guest.is_some_and(|guest| guest.uses_lan_dhcp)
+                    };
+                    let addresses = endpoint.addresses.iter().filter(|net| !is_leased(net));
+                    json["address"] = addresses.map(ToString::to_string).collect();
+                }
                 json
             }),
             Self::Peer => model.peers.get(name).map(|peer| {
@@ -136,7 +146,7 @@ impl Kind {
     }
 
     /// The incremental model update from an object's `old` to its `new` body. `None` if a body is invalid, and for networks, which need a
-    /// full plan because other objects depend on them.
+    /// full plan because other objects depend on them. So do guests, whose endpoints depend on their location.
     pub(crate) fn incremental_step(
         self,
         old: Option<&Stored>,
@@ -150,6 +160,7 @@ impl Kind {
         }
         Some(match self {
             Self::Network => return None,
+            Self::Endpoint if old.into_iter().chain(new).any(is_guest) => return None,
             Self::Peer => {
                 let from_json = config::Peer::from_json;
                 Step::Peer { old: read(old, from_json)?, new: read(new, from_json)? }
@@ -168,6 +179,10 @@ impl Kind {
             }
         })
     }
+}
+
+pub(crate) fn is_guest(object: &Stored) -> bool {
+    matches!(object, Stored::Endpoint(body) if body["kind"] == config::Guest::KIND)
 }
 
 /// Separates the host ID from the name in the storage key of a cluster object. It is not valid in
@@ -232,9 +247,13 @@ pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
 
 /// Finds the remote endpoint in the model that corresponds to a stored JSON body.
 pub(crate) fn find_remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
-    let spec = config::Remote::from_json(body.clone()).ok()?;
+    let mut spec = config::Remote::from_json(body.clone()).ok()?;
     let network = model.networks.get(&spec.network)?;
     let remote = model.remotes.get(&(network.id, spec.station(&network.spec)))?;
+    // It may have migrated.
+    if model.routing(&spec.network).peers().contains(&spec.peer) {
+        spec.peer.clone_from(&remote.spec.peer);
+    }
     (*remote.spec == spec).then_some(remote)
 }
 

@@ -24,6 +24,7 @@
 //! | `change`, `kind`, `merge_patch`, `backends` | create, inspect, update and remove for the API |
 //! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
+//! | `guests` | DHCP, router advertisements and migration for virtual machines |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 #![forbid(unsafe_code)]
 
@@ -34,6 +35,7 @@ mod data_path;
 mod error;
 mod facade;
 pub mod graceful;
+mod guests;
 mod handoff;
 pub mod hot_restart;
 mod keys;
@@ -70,6 +72,7 @@ pub struct Daemon {
     config_path: std::path::PathBuf,
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
+    guests: guests::GuestTimers,
     path_probes: path_probes::PathProbes,
     /// The last result of [`Daemon::underlay_override`], which has been logged.
     logged_override: Option<UnderlayOverride>,

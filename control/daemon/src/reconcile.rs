@@ -5,6 +5,7 @@
 
 mod apply;
 mod closing;
+mod guest_states;
 mod objects;
 pub(crate) mod records;
 mod restore;
@@ -15,12 +16,12 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use base::cow_map::Map;
-use config::{Config, Fingerprint, Host, ObjectValidator, Routings};
+use config::{Config, ConfigFile, Fingerprint, Host, ObjectValidator};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::store::Store;
-use model::{Change, Inventory, Model, Skipped, Stored};
+use model::{Change, Desired, GuestStates, Inventory, Model, Skipped, Stored};
 use switch::compile::NextServices;
 use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
@@ -56,9 +57,8 @@ pub(crate) trait ClusterHooks {
 
 /// The configuration, the run-time objects, their store, and the switch that they are applied to.
 pub(crate) struct LocalState {
-    config: Config,
-    /// The routing settings of the networks in the configuration file.
-    routings: Routings,
+    file: ConfigFile,
+    guest_states: GuestStates,
     /// The `[host]` settings as loaded at startup; a reload does not change them.
     host: Host,
     pub(crate) swarm_addresses: SwarmAddresses,
@@ -85,7 +85,12 @@ impl LocalState {
     }
 
     pub(crate) fn config(&self) -> &Config {
-        &self.config
+        &self.file.config
+    }
+
+    /// The desired state with other run-time objects.
+    pub(crate) fn desired_with(&self, objects: &[Stored]) -> Desired {
+        Desired::of_file(&self.file, objects, &self.guest_states, None).0
     }
 
     pub(crate) fn host(&self) -> &Host {
@@ -106,14 +111,14 @@ impl LocalState {
 
     /// The configured name of this host, or else the kernel's.
     pub(crate) fn host_name(&self) -> Option<String> {
-        self.config.host.name.clone().or_else(|| {
+        self.file.config.host.name.clone().or_else(|| {
             let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
             Some(name.trim().to_owned())
         })
     }
 
     pub(crate) fn update_key_peers(&mut self) {
-        self.keys.update(&self.config, self.switch.inventory.model(), &self.switch.manual);
+        self.keys.update(&self.file.config, self.switch.inventory.model(), &self.switch.manual);
     }
 
     /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the address disappears, the old one stays
@@ -141,13 +146,11 @@ impl LocalState {
     pub(crate) fn services_closed_by(
         &self,
         cluster: &impl ClusterHooks,
-        config: &Config,
-        routings: &Routings,
+        file: &ConfigFile,
         objects: &ObjectMap,
     ) -> Option<NextServices> {
-        StaticSa::load(config, self.switch.cores().len()).ok()?;
-        let next_inventory =
-            self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
+        StaticSa::load(&file.config, self.switch.cores().len()).ok()?;
+        let next_inventory = self.plan_all(cluster, file, objects.values()).ok()?.plan.next;
         let closed_specs = self.model().services.keys().filter_map(|name| {
             let spec = next_inventory.model().services.get(name).map(|service| &*service.spec);
             spec.is_none_or(|spec| self.switch.loses_ports(spec))
@@ -160,24 +163,23 @@ impl LocalState {
     pub(crate) fn apply_config(
         &mut self,
         cluster: &mut impl ClusterHooks,
-        config: Config,
-        routings: Routings,
+        file: ConfigFile,
         objects: ObjectMap,
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
-        let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
-        let full_plan = self.plan_all(cluster, &config, &routings, objects.values())?;
+        let static_sas = StaticSa::load(&file.config, self.switch.cores().len())?;
+        let full_plan = self.plan_all(cluster, &file, objects.values())?;
         let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
-        self.switch.host_network.settings = config.outside.clone();
+        self.switch.host_network.settings = file.config.outside.clone();
         if let Err(error) = self.commit(cluster, full_plan.plan, &[]) {
-            self.switch.host_network.settings = self.config.outside.clone();
+            self.switch.host_network.settings = self.file.config.outside.clone();
             self.switch.manual = old_static_sas;
             return Err(error);
         }
         self.switch.renew_way_out();
         let result = self.switch.secure();
         self.exit_on_error(result)?;
-        (self.config, self.routings, self.objects) = (config, routings, objects);
+        (self.file, self.objects) = (file, objects);
         (self.validator, self.skipped_objects) = (full_plan.validator, full_plan.skipped);
         Ok((changes, self.skipped_objects.clone()))
     }
@@ -194,7 +196,7 @@ impl LocalState {
     pub(crate) fn log_config_warnings(&self) {
         let obsolete_keys = model::check::obsolete_warnings(self.model());
         let unresolved_names = model::check::unresolved_references(self.model());
-        for warning in [self.config.mistakes(), obsolete_keys, unresolved_names].concat() {
+        for warning in [self.file.config.mistakes(), obsolete_keys, unresolved_names].concat() {
             tracing::warn!("{warning}");
         }
     }

@@ -41,12 +41,11 @@ pub struct Reloaded {
 impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
-        let ConfigFile { config, routings, routes_swarm_subnets, .. } =
-            ConfigFile::load(&self.config_path)?;
+        let file = ConfigFile::load(&self.config_path)?;
+        let routes_swarm_subnets = file.routes_swarm_subnets;
         let Self { local, cluster, .. } = self;
-        let objects = cluster.objects_to_keep(local, &config);
-        let (changes, skipped) =
-            local.apply_config(&mut cluster.state, config, routings, objects)?;
+        let objects = cluster.objects_to_keep(local, &file.config);
+        let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
         local.switch.route_swarm_subnets(routes_swarm_subnets);
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),

@@ -65,8 +65,12 @@ impl Daemon {
         sas: &[HandoffSa],
         files: &mut FdList,
     ) -> Result<Self, Error> {
-        let ConfigFile { mut config, routings, routes_swarm_subnets, .. } = ConfigFile::load(path)?;
-        inherited.settings.into_iter().for_each(|settings| settings.apply_to(&mut config.host));
+        let mut file = ConfigFile::load(path)?;
+        inherited
+            .settings
+            .into_iter()
+            .for_each(|settings| settings.apply_to(&mut file.config.host));
+        let config = &file.config;
         if config.host.requires_aws_lc {
             Backend::choose_aws_lc();
         }
@@ -77,11 +81,11 @@ impl Daemon {
         if plane.is_some() {
             store.hold();
         }
-        let mut switch = Switch::start(&config, plane).map_err(Error::Switch)?;
+        let mut switch = Switch::start(config, plane).map_err(Error::Switch)?;
         switch.close_gate();
         let (workers, is_cold_start) = (switch.cores().len(), !switch.plane.is_heir());
-        switch.manual = StaticSa::load(&config, workers)?;
-        switch.host_network.routes_swarm_subnets = routes_swarm_subnets;
+        switch.manual = StaticSa::load(config, workers)?;
+        switch.host_network.routes_swarm_subnets = file.routes_swarm_subnets;
         switch.remember(sas, &inherited.mtus);
         let identity = Identity::open(&config.host.state)?;
         let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;
@@ -95,12 +99,13 @@ impl Daemon {
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
-        let mut local = LocalState::new(config, routings, store, &mut stored, switch, keys)?;
+        let mut local = LocalState::new(file, store, &mut stored, switch, keys)?;
         cluster.import_records(&mut local, inherited.remote_records, inherited.services);
         if is_cold_start {
             cluster.load_record_cache(&mut local);
         }
         cluster.hold_unknown_names(&local);
+        cluster.mark_member_peers(&mut local);
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
         local.switch.forget_vectors();
@@ -110,6 +115,7 @@ impl Daemon {
             config_path,
             local,
             cluster,
+            guests: Default::default(),
             path_probes,
             logged_override: None,
             has_handed_over: false,

@@ -23,6 +23,9 @@ pub struct SpoofingEndpoint {
     pub addresses: Vec<IpAddr>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,
+    /// The MAC address that a guest, or a machine behind an existing device, should send from and does not.
+    #[serde(default)]
+    pub expected_mac: Option<String>,
 }
 
 impl SpoofingEndpoint {
@@ -33,12 +36,20 @@ impl SpoofingEndpoint {
     /// Builds the `heddle doctor` warning for this endpoint.
     pub fn check(&self) -> Check {
         let subject = self.container.as_ref().unwrap_or(&self.name);
-        Check::new("anti_spoof", subject).warn(self.description(), Self::FIX)
+        Check::new("anti_spoof", subject).warn(self.description(), self.fix())
+    }
+
+    /// What the operator can do about it.
+    pub fn fix(&self) -> String {
+        let Some(mac) = &self.expected_mac else { return Self::FIX.to_owned() };
+        format!(
+            "it sends from another MAC address than {mac}: give it that one, or set the port's `mac` to the one that it has"
+        )
     }
 
     /// A sentence that names the container and says what was dropped.
     pub fn description(&self) -> String {
-        let Self { name, container, network, addresses, packets } = self;
+        let Self { name, container, network, addresses, packets, .. } = self;
         let sender = match container {
             Some(container) => format!("container {} (endpoint {name})", container.escape_debug()),
             None => format!("endpoint {name}"),
@@ -56,12 +67,15 @@ impl SpoofingEndpoint {
 impl From<Finding> for SpoofingEndpoint {
     fn from(finding: Finding) -> Self {
         let spec = &finding.endpoint.spec;
+        let chooses_its_mac = matches!(spec.device, config::Device::Existing { .. });
         Self {
             name: spec.name.clone(),
             container: finding.container.get().or(spec.aliases.first()).cloned(),
             network: spec.network.clone(),
             addresses: finding.endpoint.addresses.iter().map(IpNet::addr).collect(),
             packets: finding.packets,
+            expected_mac: (chooses_its_mac && finding.has_other_mac)
+                .then(|| finding.endpoint.mac.to_string()),
         }
     }
 }

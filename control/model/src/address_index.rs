@@ -94,6 +94,7 @@ impl Model {
         match target {
             BackendTarget::Endpoint(name) => {
                 let local = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
+                let local = local.filter(|_| !self.is_standby(name));
                 let local = local.map(|endpoint| EndpointRef::from(&**endpoint));
                 local.or_else(|| self.remote_by_name(segment, name))
             }
@@ -142,7 +143,10 @@ impl Model {
             Some((name, aliases.iter().position(|other| other == alias)?))
         };
         let with_selector_index = |(name, position): (&String, usize)| {
-            let endpoint = self.endpoints.get(name).filter(|found| found.segment == segment)?;
+            let endpoint = self
+                .endpoints
+                .get(name)
+                .filter(|found| found.segment == segment && !self.is_standby(name))?;
             Some((&endpoint.spec.name, endpoint.spec.aliases.len() + position))
         };
         let by_alias = self.whereabouts.hash_matches(segment, alias).filter_map(with_alias_index);

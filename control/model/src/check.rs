@@ -9,15 +9,18 @@ use std::time::Duration;
 
 use config::service::{Listener, Mode};
 use config::{
-    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, ParentKind, Report,
-    Sa, Transport, Trunk, UnknownNeighbor, Workers,
+    Config, ConfigFile, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent,
+    ParentKind, Report, Sa, Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
+use dataplane::wire::vlan::Vid;
 use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
-pub use warnings::{obsolete_warnings, rule_warnings, unknown_names, unresolved_references};
+pub use warnings::{
+    bridge_acl_warnings, obsolete_warnings, rule_warnings, unknown_names, unresolved_references,
+};
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,9 +41,9 @@ pub struct Summary {
 /// All errors in the file, or else all planning errors, such as an exhausted subnet.
 pub fn check(path: &Path) -> Result<Summary, Report> {
     let file_name = path.display().to_string();
-    let (config, routings) = Config::load_with_routing(path)?;
-    let (mut desired, mut skipped) = Desired::new(&config, &[]);
-    desired.route(&routings);
+    let file = ConfigFile::load(path)?;
+    let (mut desired, mut skipped) = Desired::of_file(&file, &[], &Default::default(), None);
+    let config = file.config;
     desired.lead_out(&config.outside, &mut skipped);
     let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
     let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO);
@@ -87,12 +90,13 @@ impl fmt::Display for Summary {
             write_network(f, network)?;
             let network = &network.spec;
             let endpoints = endpoints.get(&*network.name).into_iter().flatten();
-            endpoints.into_iter().try_for_each(|endpoint| write_endpoint(f, endpoint))?;
+            endpoints.into_iter().try_for_each(|endpoint| write_endpoint(f, model, endpoint))?;
             let services = config.services.iter().filter(|service| service.network == network.name);
             let mut services = services.filter_map(|service| model.services.get(&service.name));
             services.try_for_each(|service| write_service(f, service))?;
         }
-        let warnings = [obsolete_warnings(model), unresolved_references(model)].concat();
+        let mut warnings = [obsolete_warnings(model), unresolved_references(model)].concat();
+        warnings.extend(bridge_acl_warnings(model).map(|(_, warning)| warning));
         warnings.iter().try_for_each(|warning| writeln!(f, "\n{warning}"))
     }
 }
@@ -190,7 +194,20 @@ fn write_parent(
         }
     }
     vlan_labels.sort_unstable();
-    vlan_labels.iter().try_for_each(|(vid, name)| writeln!(f, "  tagged   vlan {vid}, {name}"))
+    for run in vlan_labels.chunk_by(|a, b| a.1 == b.1 && a.0.number() + 1 == b.0.number()) {
+        let vids: Vec<_> = run.iter().map(|(vid, _)| *vid).collect();
+        writeln!(f, "  tagged   vlan {}, {}", vlan_ranges(&vids), run[0].1)?;
+    }
+    Ok(())
+}
+
+/// Formats ascending VLAN IDs, with ranges for consecutive ones.
+fn vlan_ranges(vids: &[Vid]) -> String {
+    let ranges = vids.chunk_by(|a, b| a.number() + 1 == b.number()).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        single => comma_separated(single),
+    });
+    ranges.collect::<Vec<_>>().join(", ")
 }
 
 fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
@@ -247,19 +264,22 @@ fn describe_attachment(network: &Network) -> String {
         Lan::Vlan(vid) => format!("vlan {vid} of {device}{mode_note}"),
         Lan::Trunk(Trunk { tagged, native }) => {
             let native = native.map_or(String::new(), |vid| format!(", native {vid}"));
-            format!("trunk of {device}{mode_note}: vlans {}{native}", comma_separated(tagged))
+            format!("trunk of {device}{mode_note}: vlans {}{native}", vlan_ranges(tagged))
         }
     }
 }
 
-fn write_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result {
+fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint) -> fmt::Result {
     let spec = &endpoint.spec;
-    write!(f, "  port     {}, {}", spec.name, spec.device.kind())?;
+    write!(f, "  port     {}, {}", spec.name, model.kind_of(endpoint))?;
     spec.device.name().map_or(Ok(()), |name| write!(f, " {name}"))?;
     spec.device.netns().map_or(Ok(()), |netns| write!(f, " in {netns}"))?;
     let io = spec.device.io().filter(|io| *io != Io::Auto);
     io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
-    write!(f, ", mac {}", endpoint.mac)?;
+    match model.guest(&spec.name).filter(|guest| guest.is_standby) {
+        Some(guest) => write!(f, ", standby for mac {}", guest.mac)?,
+        None => write!(f, ", mac {}", endpoint.mac)?,
+    }
     for net in &endpoint.addresses {
         let is_automatic = !spec.addresses.iter().any(|explicit| explicit.ip == IpNet::addr(net));
         write!(f, ", {net}{}", if is_automatic { " (automatic)" } else { "" })?;

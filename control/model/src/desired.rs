@@ -1,16 +1,20 @@
 //! The desired state: the objects of the configuration file merged with those created at run time.
 
+mod guests;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use config::{
-    Config, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings, Selectors,
+    Config, ConfigFile, Guest, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing,
+    Routings, Selectors,
 };
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use thiserror::Error;
 
-use super::Origin;
+use super::{GuestStates, Origin};
+pub(crate) use guests::DesiredGuest;
 
 /// An object created at run time, in its stored form: its API body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +84,9 @@ pub struct Desired {
     pub(crate) ports: Vec<(Origin, config::Port)>,
     /// The selectors of the ports that were created at run time, by name.
     pub(crate) selectors: Vec<(String, Selectors)>,
+    /// By name. The endpoint of each is among `ports`.
+    pub(crate) guests: BTreeMap<String, DesiredGuest>,
+    pub(crate) guest_states: GuestStates,
     pub(crate) underlay: Option<config::Underlay>,
     pub(crate) peers: Vec<(Origin, config::Peer)>,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
@@ -98,7 +105,25 @@ impl Desired {
     /// Merges the file's objects with the `stored` ones that don't conflict. The file wins on equal
     /// names.
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
-        Self::merge(Self::default(), config, stored)
+        Self::merge(Self::default(), config, &[], stored)
+    }
+
+    /// Like [`Desired::new`], with all keys of the file, and with guests where they were last observed. With the validator of the
+    /// `current` model, it [keeps the remotes](Desired::keeping_remotes).
+    pub fn of_file(
+        file: &ConfigFile,
+        stored: &[Stored],
+        guest_states: &GuestStates,
+        current: Option<&ObjectValidator>,
+    ) -> (Self, Vec<Skipped>) {
+        let desired = Self {
+            keeps_remotes: current.is_some(),
+            validator: current.map(ObjectValidator::remotes_only).unwrap_or_default(),
+            routings: file.routings.clone(),
+            guest_states: guest_states.clone(),
+            ..Self::default()
+        };
+        Self::merge(desired, &file.config, &file.guests, stored)
     }
 
     /// Like [`Desired::new`], but keeps the remotes of the current model, which `current` has validated. Neither this nor a plan then visits
@@ -109,10 +134,15 @@ impl Desired {
         stored: &[Stored],
     ) -> (Self, Vec<Skipped>) {
         let validator = current.remotes_only();
-        Self::merge(Self { keeps_remotes: true, validator, ..Self::default() }, config, stored)
+        Self::merge(Self { keeps_remotes: true, validator, ..Self::default() }, config, &[], stored)
     }
 
-    fn merge(mut desired: Self, config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
+    fn merge(
+        mut desired: Self,
+        config: &Config,
+        guests: &[Guest],
+        stored: &[Stored],
+    ) -> (Self, Vec<Skipped>) {
         let mut skipped = Vec::new();
         let mut record_skip = |name: &str, result| record_conflict(&mut skipped, name, result);
         if let Some(underlay) = &config.underlay {
@@ -132,13 +162,24 @@ impl Desired {
             record_skip(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
         }
         for port in &config.ports {
-            record_skip(&port.name, desired.insert_port(Origin::File, port.clone()));
+            let result = match guests.iter().find(|guest| guest.port.name == port.name) {
+                Some(guest) => desired.add_guest(Origin::File, guest.clone()),
+                None => desired.insert_port(Origin::File, port.clone()),
+            };
+            record_skip(&port.name, result);
         }
+        let stored_guests: Vec<_> =
+            stored.iter().filter_map(|object| Guest::from_json(object.body())).collect();
         for remote in if desired.keeps_remotes { &[][..] } else { &config.remotes } {
             let name = remote.name.as_deref().unwrap_or_default();
-            record_skip(name, desired.add_remote(Origin::File, Arc::clone(remote)));
+            if !desired.has_arrived(remote, &stored_guests) {
+                record_skip(name, desired.add_remote_as_observed(Origin::File, Arc::clone(remote)));
+            }
         }
         desired.add_stored(config, stored, &mut skipped);
+        if !desired.keeps_remotes {
+            desired.add_departed_guests();
+        }
         (desired, skipped)
     }
 
@@ -206,13 +247,16 @@ impl Desired {
                 Ok(())
             }
             Stored::Endpoint(_) => {
-                self.add_port(config::Port::from_json(body)?)?;
+                match Guest::from_json(&body) {
+                    Some(guest) => self.add_guest(Origin::Api, guest)?,
+                    None => self.add_port(config::Port::from_json(body)?)?,
+                }
                 let selectors = Selectors::from_json(object.body());
                 self.selectors.push((object.name().to_owned(), selectors));
                 Ok(())
             }
             Stored::Remote(_) => {
-                self.add_remote(Origin::Api, Arc::new(config::Remote::from_json(body)?))
+                self.add_remote_as_observed(Origin::Api, Arc::new(config::Remote::from_json(body)?))
             }
             Stored::Service(_) => {
                 let service = config::Service::from_stored(body)?;

@@ -186,9 +186,11 @@ fn diff_map<K: Ord, T: Eq>(
 
 fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Change> {
     let name = &new.spec.name;
+    let has_same_keys =
+        old.selectors_of(name) == next.selectors_of(name) && old.guest(name) == next.guest(name);
     match old.endpoints.get(name).filter(|before| before.id == new.id) {
         None => Some(Change::EndpointAdded(new.clone())),
-        Some(before) if before == new && old.selectors_of(name) == next.selectors_of(name) => None,
+        Some(before) if before == new && has_same_keys => None,
         Some(before) => Some(Change::EndpointChanged { old: before.clone(), new: new.clone() }),
     }
 }

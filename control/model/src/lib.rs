@@ -10,7 +10,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `network`, `endpoint`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
+//! | `network`, `endpoint`, `guest`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
 //! | `address_index`, `selector_index`, `service_index` | lookups between services and their backends |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
@@ -29,6 +29,7 @@ mod desired;
 pub mod device_location;
 mod diff;
 mod endpoint;
+mod guest;
 mod id_table;
 mod ids;
 pub mod ipam;
@@ -58,6 +59,7 @@ pub use avoidance::Avoidance;
 pub use desired::{Desired, Skipped, Stored};
 pub use diff::Change;
 pub use endpoint::Endpoint;
+pub use guest::{Guest, GuestState, GuestStates, Location};
 pub use id_table::IdTable;
 pub use ids::{Error as IdError, Ids};
 pub use network::Network;
@@ -92,6 +94,7 @@ pub struct Model {
     pub listening: Map<(SegmentId, String), Arc<Service>>,
     /// Finds local and remote endpoints by IP address, name or alias.
     pub whereabouts: AddressIndex,
+    guests: Arc<BTreeMap<String, Guest>>,
     selector_index: selector_index::SelectorIndex,
     /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,

@@ -38,6 +38,11 @@ pub struct Uplink {
 }
 
 impl Uplink {
+    /// Whether the uplink has a port. That of the VLANs without a parent only holds their segments.
+    pub fn has_device(&self) -> bool {
+        self.device != config::LOCAL_VLANS
+    }
+
     /// The segment of a network on this parent; [`SegmentId::NONE`] for a trunk, which has several.
     pub(crate) fn segment(&self, lan: &Lan) -> SegmentId {
         match lan {

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`dns`] | DNS server, forwarder and cache | DNS (`names`) |
 //! | [`host_stack`] | TCP/IP at each gateway, for packets that workers punt | host (`host`) |
+//! | [`guest`] | DHCP, router advertisements and migration for virtual machines | parsed on host, answered on control |
 //! | [`health`] | health checks of service backends | probes on host, results on control |
 //! | [`snooping`] | IGMP and MLD snooping and querier | control |
 //! | [`pmtu`] | path MTU discovery to peers | control |
@@ -16,6 +17,7 @@
 
 mod deadlines;
 pub mod dns;
+pub mod guest;
 pub mod health;
 pub mod host_stack;
 pub mod nexthop;

@@ -158,6 +158,11 @@ pub(super) enum Command {
     /// They persist until removed. Endpoints defined in the configuration file are read-only here.
     #[command(subcommand)]
     Endpoint(Object<EndpointKeys>),
+    /// Attach virtual machines, and prepare their migration.
+    ///
+    /// A guest is an endpoint: `heddle endpoint` lists, changes and removes it.
+    #[command(subcommand)]
+    Guest(super::guest::GuestCommand),
     /// Create, update, remove and list peers at run time: other hosts that share a network with
     /// this one.
     ///

@@ -10,6 +10,7 @@ mod control;
 mod doctor;
 mod explain;
 mod generate;
+mod guest;
 mod lab;
 mod log;
 mod object_flags;
@@ -116,6 +117,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::MigrateNetworks { json } => control::migrate_networks(&connect()?, json),
         Command::Network(command) => objects::run(&connect()?, command),
         Command::Endpoint(command) => objects::run(&connect()?, command),
+        Command::Guest(command) => guest::run(&connect()?, command),
         Command::Peer(command) => objects::run(&connect()?, command),
         Command::Remote(command) => objects::run_remote(&connect()?, command),
         Command::Service(command) => objects::run_service(&connect()?, command),

@@ -42,9 +42,9 @@ pub(super) struct NetworkKeys {
     /// The network's VLAN on the parent; untagged at the endpoints.
     #[arg(long, value_name = "ID")]
     vlan: Option<u32>,
-    /// A VLAN on the parent that stays tagged at the endpoints; repeatable.
+    /// A VLAN that stays tagged at the endpoints, or a range such as 100-199; repeatable.
     #[arg(long, value_name = "ID")]
-    trunk: Vec<u32>,
+    trunk: Vec<String>,
     /// The trunk's native VLAN: untagged on the parent and at the endpoints.
     #[arg(long, value_name = "ID")]
     native: Option<u32>,
@@ -57,6 +57,13 @@ pub(super) struct NetworkKeys {
     /// Encrypt all of the overlay's traffic between hosts. Default: false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encrypted: Option<bool>,
+    /// A static peer of the overlay that can have migrated guests and learned addresses; repeatable.
+    #[arg(long, value_name = "NAME")]
+    #[serde(rename = "peers")]
+    peer: Vec<String>,
+    /// Learn MAC addresses from the overlay's static peers. Default: false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    learning: Option<bool>,
     /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
     /// subnet gets one from the cluster's pools.
     #[arg(long, value_name = "PREFIX")]
@@ -117,7 +124,7 @@ pub(super) struct EndpointKeys {
     /// The name of the endpoint's network.
     #[arg(long)]
     network: Option<String>,
-    /// The device type: tap (default), veth, device or memory.
+    /// The device type: tap (default), veth, device, guest or memory.
     #[arg(long)]
     kind: Option<String>,
     /// I/O backend for a veth or device: auto (default), af_xdp or af_packet.
@@ -126,12 +133,15 @@ pub(super) struct EndpointKeys {
     /// The container's network namespace, by name or path. A tap or veth is moved into it.
     #[arg(long)]
     netns: Option<String>,
-    /// The device name in the namespace. Default for a tap or veth: eth0.
+    /// The device name in the namespace. Default for a tap or veth: eth0; for a guest: hdv-NAME.
     #[arg(long)]
     device: Option<String>,
     /// A static address such as 10.0.9.65/24; repeatable. Default: allocated automatically.
     #[arg(long)]
     address: Vec<String>,
+    /// Allocate addresses. With false, a guest on a LAN uses that LAN's DHCP server. Default: true.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allocate: Option<bool>,
     /// The MAC address. Default: derived from the IP address.
     #[arg(long)]
     mac: Option<String>,
@@ -157,6 +167,15 @@ pub(super) struct EndpointKeys {
     /// it unchanged.
     #[arg(long)]
     dscp: Option<String>,
+    /// The user who may open a guest's TAP. Default: root.
+    #[arg(long)]
+    user: Option<String>,
+    /// The group that may open a guest's TAP.
+    #[arg(long)]
+    group: Option<String>,
+    /// The number of queues with which the hypervisor opens a guest's TAP. Default: 1.
+    #[arg(long, value_name = "N")]
+    queues: Option<u32>,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -208,6 +227,9 @@ impl Keys for NetworkKeys {
 
     fn to_json(&self) -> Map<String, Value> {
         let mut keys = json!(self);
+        let number_or_range =
+            |text: &String| text.parse::<u32>().map_or_else(|_| json!(text), Value::from);
+        keys["trunk"] = self.trunk.iter().map(number_or_range).collect();
         keys["reserved"] = self.reserved.iter().cloned().collect();
         flags_to_json(&keys)
     }

@@ -102,12 +102,14 @@ impl EventLoop {
             (daemon.borrow().switch().plane.news(), Instant::now());
         let health_results = daemon.borrow().switch().findings();
         let probe_signal = daemon.borrow().switch().plane.greetings();
+        let guest_signal = daemon.borrow().switch().plane.guest_signal();
         let mut pacing = Pacing::start(daemon.borrow().switch());
         loop {
             let is_idle = pacing.is_idle(daemon.borrow().switch());
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
             let prober = daemon.borrow().switch().prober().cloned();
             let probe_due = daemon.borrow().next_greeting();
+            let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
             tokio::select! {
                 mode = shutdown.wished() => return Ok(mode),
@@ -137,7 +139,8 @@ impl EventLoop {
                         return Ok(ShutdownMode::Succeeded);
                     }
                 }
-                () = next_probe(&probe_signal, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
+                () = signal_or_timer(&guest_signal, guest_due) => daemon.borrow_mut().serve_guests()?,
+                () = signal_or_timer(&probe_signal, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
                 () = health_results.notified() => daemon.borrow_mut().examine()?,
                 () = next_membership_report(&igmp_reports, snooped_at + SNOOPING_INTERVAL) => {
                     snooped_at = Instant::now();
@@ -191,9 +194,8 @@ async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     }
 }
 
-/// Waits until a convergence probe arrives or the next one is `due`. These probes measure how soon a new endpoint becomes reachable from
-/// other hosts.
-async fn next_probe(received: &Notify, due: Option<std::time::Instant>) {
+/// Waits until a frame arrives or a timer is `due`.
+async fn signal_or_timer(received: &Notify, due: Option<std::time::Instant>) {
     match due {
         Some(due) => _ = timeout_at(due.into(), received.notified()).await,
         None => received.notified().await,
@@ -214,6 +216,7 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
         tracing::error!(%error, "expired addresses could not be stored");
     }
     daemon.switch_mut().tend()?;
+    daemon.maintain_guests();
     daemon.fit_in();
     daemon.introduce();
     if daemon.switch().has_sent_to_peers() {

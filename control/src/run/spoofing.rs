@@ -22,8 +22,8 @@ pub(super) fn log_spoofing(daemon: &mut Daemon) {
             if let Some(name) = names.remove(&finding.endpoint.spec.name) {
                 finding.container.get_or_init(|| name);
             }
-            let description = SpoofingEndpoint::from(finding).description();
-            tracing::warn!("{description}; {}", SpoofingEndpoint::FIX);
+            let endpoint = SpoofingEndpoint::from(finding);
+            tracing::warn!("{}; {}", endpoint.description(), endpoint.fix());
         }
     });
 }

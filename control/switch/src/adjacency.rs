@@ -36,6 +36,9 @@ pub struct PeerPaths {
     pub(crate) shared_link_networks: Arc<BTreeSet<String>>,
     /// The VNIs of the networks in which the records of some peer are still awaited.
     pub(crate) incomplete_vnis: BTreeSet<u32>,
+    /// The names of the peers that are members of this host's cluster.
+    pub(crate) cluster_peers: BTreeSet<String>,
+    pub(crate) links: LinkStates,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
@@ -46,6 +49,20 @@ pub struct PeerPaths {
 
 /// The initial ESP IV of each static key, with the key, by peer and SPI.
 pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
+
+/// The endpoints whose link state is not the default, by name.
+pub(crate) type LinkStates = std::collections::BTreeMap<String, LinkState>;
+
+/// What is behind an endpoint's device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LinkState {
+    /// A physical LAN.
+    pub(crate) is_card: bool,
+    /// Nothing, so the endpoint's MAC address may be elsewhere on its LAN.
+    pub(crate) is_absent: bool,
+    /// A loop.
+    pub(crate) is_blocked: bool,
+}
 
 /// The peers whose next hops, path MTU or SAs have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,6 +124,8 @@ impl PeerPaths {
             host_routes: Arc::clone(&self.host_routes),
             shared_link_networks: Arc::clone(&self.shared_link_networks),
             incomplete_vnis: self.incomplete_vnis.clone(),
+            cluster_peers: self.cluster_peers.clone(),
+            links: self.links.clone(),
             mtus: self.mtus.clone(),
             negotiated_sas: negotiated_sas.collect(),
             ..Self::default()

@@ -54,6 +54,9 @@ impl Switch {
             self.parents.apply(next.model(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
+        if affects_ports {
+            self.update_link_states()?;
+        }
         // Packets at the gate do not wait for the work that `open_gate` does afterwards.
         let is_gate_open = !self.plane.is_gate_closed();
         if affects_ports && is_gate_open {
@@ -159,14 +162,13 @@ impl Switch {
     fn prepare_device(&mut self, change: &Change, model: &Model) -> Result<(), SwitchError> {
         match change {
             Change::EndpointAdded(endpoint) => {
-                if let Some(network) = model.networks.get(&endpoint.spec.network) {
-                    self.ports.attach(&self.plane, &self.alias_prefix, endpoint, network)?;
-                    warn_if_waiting(&self.ports, endpoint.id);
-                }
+                self.ports.put_endpoint(&self.plane, &self.alias_prefix, model, endpoint)?;
+                warn_if_waiting(&self.ports, endpoint.id);
             }
-            Change::EndpointChanged { new, .. } => {
-                if let Some(network) = model.networks.get(&new.spec.network) {
-                    self.ports.change(&self.plane, &self.alias_prefix, new, network)?;
+            Change::EndpointChanged { old, new } => {
+                self.ports.put_endpoint(&self.plane, &self.alias_prefix, model, new)?;
+                if old.mac != new.mac {
+                    self.plane.mac_table.schedule_flush(new.id);
                 }
             }
             Change::NetworkAdded(network) => self.plane.join(network)?,
@@ -174,9 +176,17 @@ impl Switch {
                 self.plane.rejoin(new);
                 let name = &new.spec.name;
                 for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
-                    self.ports.change(&self.plane, &self.alias_prefix, endpoint, new)?;
+                    if self.ports.port(endpoint.id).is_some() {
+                        self.ports.put_endpoint(
+                            &self.plane,
+                            &self.alias_prefix,
+                            model,
+                            endpoint,
+                        )?;
+                    }
                 }
             }
+            Change::UplinkAdded(uplink) if !uplink.has_device() => {}
             Change::UplinkAdded(uplink) => {
                 self.ports.plug(&self.plane, uplink, model)?;
                 warn_if_waiting(&self.ports, uplink.id);

@@ -6,6 +6,7 @@
 
 mod backends;
 mod egress_nat;
+mod features;
 mod host;
 mod overlay;
 mod policy;
@@ -23,12 +24,15 @@ use model::{Change, Endpoint, Model, Network, Uplink};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
-use pipelines::tables::{Bars, HostStack, Identity, Limits, Port, Role, Segment, Tables, Unknown};
+use pipelines::tables::{
+    Bars, Features, HostStack, Identity, Limits, Port, Role, Segment, Tables, Unknown,
+};
 use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
 
 use crate::adjacency::{PeerPaths, Rerouted};
 
 pub use egress_nat::update_direct_egress;
+pub(crate) use features::mark_links;
 pub(crate) use host::{address_slot, dnat_target, update_routes as update_host_routes};
 pub use services::NextServices;
 pub(crate) use services::{close_lost_ports, loses_ports};
@@ -37,6 +41,9 @@ pub use snooping::apply as listen;
 /// The number of per-sender rate limiters for packets to a gateway. Ports are assigned to them by port number, so several ports may share
 /// one [`SENDER_LIMIT`].
 const SENDER_BUCKETS: usize = 512;
+
+/// A LAN may send as many messages to the control plane as this many endpoints, since it has other hosts and a DHCP server.
+const LAN_MESSAGE_SHARES: usize = 8;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
 /// [`Map::new`](pipelines::tables::exact::Map::new).
@@ -61,6 +68,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     services::put_published(&mut tables, model);
     egress_nat::put_egress(&mut tables, model, paths);
     host::put_host_tables(&mut tables, model, paths);
+    mark_links(&mut tables, model, &paths.links);
     mark_incomplete(&mut tables, model, paths);
     tables
 }
@@ -109,6 +117,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     }
     services::apply(&mut tables, changes, model, paths);
     policy::apply(&mut tables, changes, model);
+    mark_links(&mut tables, model, &paths.links);
     if !paths.incomplete_vnis.is_empty() {
         mark_incomplete(&mut tables, model, paths);
     }
@@ -172,7 +181,9 @@ fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     *tables.ports.row_mut(uplink.id.index()) = uplink_row(uplink);
     for (segment, ageing) in &uplink.ageing {
         tables.segments.row_mut(segment.index()).ageing = to_seconds(*ageing);
-        join_segment(tables, *segment, uplink.id);
+        if uplink.has_device() {
+            join_segment(tables, *segment, uplink.id);
+        }
     }
 }
 
@@ -198,7 +209,8 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
         return;
     }
     let row = tables.segments.row_mut(network.id.index());
-    (row.gateway, row.host) = compile_gateway(network).unzip();
+    row.gateway = compile_gateway(network);
+    row.host = Some(compile_host_stack(network));
     let routes = row.gateway.is_some().then(|| Arc::new(compile_routes(network)));
     let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
     tables.served += u64::from(had_egress && !Outside::serves(&network.spec));
@@ -215,7 +227,9 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
         row.guarded = network.spec.anti_spoof;
         tables.vnis.insert(network.vni, network.id);
     }
+    let is_learning = model.routing(&network.spec.name).learns_from_static_peers();
     *tables.ports.row_mut(network.host.index()) = Port {
+        bars: Bars::NONE.with(Features::TUNNEL_LEARNING, is_learning),
         role: Role::Host(network.id),
         generation: network.host_generation,
         mtu: network.spec.mtu,
@@ -245,15 +259,19 @@ fn clear_port(tables: &mut Tables, port: PortId) {
     *tables.ports.row_mut(port.index()) = Port::default();
 }
 
-fn compile_gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
+fn compile_gateway(network: &Network) -> Option<Arc<Identity>> {
     let mut addresses = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).peekable();
     addresses.peek()?;
-    let identity = Identity::new(network.gateway_mac, addresses);
+    Some(Arc::new(Identity::new(network.gateway_mac, addresses)))
+}
+
+/// A network without a gateway has a host stack too, for the notices of other hosts.
+fn compile_host_stack(network: &Network) -> HostStack {
     let limits = [DNS_QUERY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT].map(RateLimiter::new);
     let [questions, rest, refusals] = limits;
     let sender_limits = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
     let limits = Arc::new(Limits { questions, rest, senders: sender_limits, refusals });
-    Some((Arc::new(identity), HostStack { port: network.host, limits }))
+    HostStack { port: network.host, limits }
 }
 
 fn compile_routes(network: &Network) -> Routes {
@@ -275,6 +293,8 @@ fn uplink_row(uplink: &Uplink) -> Port {
         generation: uplink.generation,
         mtu: uplink.mtu,
         learns: true,
+        bars: Bars::NONE.with(Features::CARD, uplink.has_device()),
+        messages: Some(snooping::message_limiter(LAN_MESSAGE_SHARES)),
         mac_limit: u32::MAX,
         ..Port::default()
     }
@@ -299,7 +319,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
         bars: if spec.isolated { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: spec.mac_limit,
         storm: storm_limit.map(|rate| Arc::new(RateLimiter::new(rate))),
-        messages: spec.multicast_snooping.then(|| snooping::message_limiter(1)),
+        messages: Some(snooping::message_limiter(1)),
         policy: None,
     }
 }
@@ -309,7 +329,7 @@ fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
     Port {
         identity: None,
         learns: network.spec.bridge().is_some(),
-        bars: Bars::HOST_PORT,
+        bars: Bars::HOST_PORT.with(Features::CARD, network.spec.bridge().is_some()),
         mac_limit: u32::MAX,
         ..port_row(network, endpoint)
     }
@@ -326,12 +346,13 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 
 /// Replaces an endpoint's row, and updates its segment membership.
 fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint: &Endpoint) {
-    let row = if endpoint.is_host_port() {
+    let mut row = if endpoint.is_host_port() {
         host_port_row(network, endpoint)
     } else {
         let policy = policy::endpoint_policy(tables, model, network, endpoint);
         Port { policy, ..port_row(network, endpoint) }
     };
+    features::mark_guest(&mut row, model, endpoint);
     set_port(tables, endpoint.id, row);
 }
 
@@ -342,7 +363,7 @@ fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 }
 
 /// Updates a network's table rows. It also rewrites the rows of the network's endpoints, which copy
-/// its settings, and the rows of its peers, which copy its VNI and encryption flag.
+/// its settings, and the rows of its peers, which copy its VNI, encryption flag and limit of learned addresses.
 fn change_network(
     tables: &mut Tables,
     model: &Model,
@@ -354,7 +375,9 @@ fn change_network(
         overlay::remove_vni(tables, old);
     }
     put_network(tables, model, network);
-    if (old.vni, old.spec.is_encrypted()) != (network.vni, network.spec.is_encrypted()) {
+    let peer_settings =
+        |network: &Network| (network.vni, network.spec.is_encrypted(), overlay::mac_limit(network));
+    if peer_settings(old) != peer_settings(network) {
         for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
             overlay::put_peer(tables, model, paths, peer);
         }

@@ -81,7 +81,8 @@ impl Isolation {
 
     pub(crate) fn set_ports(&mut self, model: &Model) {
         self.namespaces.values_mut().for_each(|namespace| namespace.ports.clear());
-        for port in model.endpoints.values() {
+        // A guest's TAP gets its filter when it is created.
+        for port in model.endpoints.values().filter(|port| model.guest(&port.spec.name).is_none()) {
             if let Device::Existing { netns, name, .. } = &port.spec.device {
                 let namespace = self.namespaces.entry(netns.as_ref().map(netns_path)).or_default();
                 namespace.ports.insert(name.clone(), port.spec.name.clone());

@@ -17,6 +17,7 @@
 //! | `parents` | Linux bridges, and ipvlan on parents |
 //! | [`isolation`] | keeps the frames of ports of kind `device` from the host's stack |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
+//! | [`loops`], `link_states` | ports that form a loop; which ports are cards, absent or blocked |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
@@ -36,6 +37,8 @@ mod health;
 pub mod host_network;
 mod host_routes;
 pub mod isolation;
+mod link_states;
+pub mod loops;
 mod multicast;
 mod next_hops;
 mod parents;
@@ -102,6 +105,7 @@ pub struct Switch {
     snooper: Snooper,
     health: BackendHealth,
     duplicates: Duplicates,
+    loops: loops::Loops,
     /// Endpoints whose packets anti-spoofing drops.
     pub spoofing: Spoofing,
     conntrack_usage: ConntrackUsage,
@@ -148,6 +152,7 @@ impl Switch {
             snooper: Snooper::new(random_u64()?),
             health: BackendHealth::default(),
             duplicates: Duplicates::default(),
+            loops: loops::Loops::default(),
             spoofing: Spoofing::default(),
             conntrack_usage: ConntrackUsage::default(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
@@ -202,6 +207,11 @@ impl Switch {
     /// MAC addresses that were recently seen on two ports.
     pub fn duplicates(&self) -> &Duplicates {
         &self.duplicates
+    }
+
+    /// The ports that are blocked because of a loop.
+    pub fn loops(&self) -> &loops::Loops {
+        &self.loops
     }
 
     /// The names of the ports of kind `device` whose frames can reach the host's stack, and why.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
+use dataplane::ids::PortId;
 use netdev::netlink::LinkEvents;
+use protocols::guest::notice::Notice;
 use tokio::sync::Notify;
 
 use crate::underlay_link::{look_at, may_have_changed};
@@ -25,6 +27,15 @@ impl Switch {
         let now = self.plane.now().tick();
         self.duplicates.follow(self.plane.duplicates(), model, now);
         self.spoofing.sample(&self.ports, model, now);
+        self.loops.probe(&self.plane, &self.ports, model, &self.duplicates);
+        self.update_link_states()
+    }
+
+    /// Handles a [loop probe](crate::loops) that has arrived on the port `from`.
+    pub fn receive_loop_probe(&mut self, from: PortId, probe: &Notice) -> Result<(), SwitchError> {
+        if self.loops.receive(&self.plane, &self.ports, from, probe) {
+            self.update_link_states()?;
+        }
         Ok(())
     }
 
@@ -56,9 +67,7 @@ impl Switch {
         self.reconcile_isolation(&events);
         let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
         self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
-        if self.plane.mac_table.has_pending_flush() {
-            self.plane.sweep()?;
-        }
+        self.update_link_states()?;
         self.plane.sweep_flows();
         self.host_updater().maintain()?;
         let model = self.inventory.model();

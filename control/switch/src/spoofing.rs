@@ -32,6 +32,8 @@ pub struct Finding {
     pub container: Arc<OnceLock<String>>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,
+    /// Whether most of those had another source MAC address.
+    pub has_other_mac: bool,
 }
 
 #[derive(Debug)]
@@ -53,6 +55,8 @@ struct Drops {
     false_claims: u64,
     /// The number of dropped packets whose source IP or MAC address is not the endpoint's.
     spoofed_sources: u64,
+    /// How many of those had another MAC address.
+    spoofed_macs: u64,
 }
 
 impl Spoofing {
@@ -122,6 +126,7 @@ impl Record {
             endpoint: Arc::clone(&self.endpoint),
             container: Arc::clone(&self.container_name),
             packets: self.drops.total(),
+            has_other_mac: self.drops.spoofed_macs > self.drops.total() / 2,
         })
     }
 }
@@ -135,6 +140,11 @@ impl Drops {
         Self {
             false_claims: sum_drops([SPOOFED_ARP, SPOOFED_ND]),
             spoofed_sources: sum_drops([SPOOFED_IP, SPOOFED_MAC]),
+            spoofed_macs: port
+                .counters
+                .iter()
+                .map(|worker| worker.drops.of(SPOOFED_MAC).read())
+                .sum(),
         }
     }
 

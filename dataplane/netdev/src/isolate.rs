@@ -30,9 +30,14 @@ impl Program {
         let program = self.0.as_fd();
         match netlink.set_first_classifier(index, handle, program, PROGRAM_NAME) {
             Err(error) if error.errno() == Some(Errno::INVAL.raw_os_error()) => {
-                Ok(netlink.set_last_classifier((index, true), handle, program, PROGRAM_NAME)?)
+                self.attach_last(netlink, index, handle)
             }
             result => Ok(result?),
         }
+    }
+
+    /// Like [`Program::attach`], behind the device's other filters.
+    pub fn attach_last(&self, netlink: &mut Netlink, index: u32, handle: u32) -> Result<(), Error> {
+        Ok(netlink.set_last_classifier((index, true), handle, self.0.as_fd(), PROGRAM_NAME)?)
     }
 }

@@ -14,8 +14,45 @@ pub const MAX_DEVICES: u16 = 64;
 
 static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
-/// The BPF map value that marks a MAC address as one of heddle's. Other entries hold a macvlan device's index.
-const HEDDLE_MAC_MARK: u32 = 0;
+/// The position that stands for the parent itself.
+const PARENT_POSITION: u16 = u16::MAX;
+
+/// The MAC addresses that share a parent.
+#[derive(Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Members {
+    /// The parent's index.
+    pub parent: u32,
+    /// The parent's own address.
+    pub parent_mac: MacAddr,
+    /// The index and the address of each macvlan device.
+    pub devices: Vec<(u32, MacAddr)>,
+    /// heddle's addresses that the macvlan devices reach.
+    pub endpoints: Vec<MacAddr>,
+    /// heddle's addresses that the parent itself reaches too.
+    pub guests: Vec<MacAddr>,
+    /// Whether further, unknown addresses can be behind heddle.
+    pub has_learned: bool,
+}
+
+#[derive(Clone, Copy, IntoBytes, Immutable)]
+#[repr(u16)]
+enum Kind {
+    Endpoint,
+    Guest,
+    Learned,
+    Device,
+    Parent,
+    ParentWithoutGuests,
+}
+
+#[derive(Clone, Copy, IntoBytes, Immutable)]
+#[repr(C)]
+struct Owner {
+    device: u32,
+    mac: [u8; 6],
+    kind: Kind,
+}
 
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
@@ -33,11 +70,41 @@ pub fn attach(
     macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let mac_key = |mac: &MacAddr| Key { mac: mac.0, device_list_position: 0 };
-    let list_key = |device_list_position| Key { mac: [0; 6], device_list_position };
-    let mut entries: Vec<_> = macs.iter().map(|mac| (mac_key(mac), HEDDLE_MAC_MARK)).collect();
-    entries.extend(devices.iter().map(|(index, mac)| (mac_key(mac), *index)));
-    entries.extend((1..=MAX_DEVICES).map(list_key).zip(devices.iter().map(|(index, _)| *index)));
-    let object = Object::with_entries(BPF_OBJECT, &entries)?;
-    super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
+    let (endpoints, devices) = (macs.to_vec(), devices.to_vec());
+    Members { parent, endpoints, devices, ..Members::default() }.attach(netlink, handle)
+}
+
+impl Members {
+    /// Attaches the tc programs to the parent, as [`attach`] does.
+    pub fn attach(&self, netlink: &mut Netlink, handle: u32) -> Result<(), Error> {
+        let on_parent = |mac: &MacAddr, kind| Owner { device: self.parent, mac: mac.0, kind };
+        let parent_kind =
+            if self.guests.is_empty() { Kind::ParentWithoutGuests } else { Kind::Parent };
+        let parent = on_parent(&self.parent_mac, parent_kind);
+        let devices = self.devices.iter();
+        let devices =
+            devices.map(|&(device, mac)| Owner { device, mac: mac.0, kind: Kind::Device });
+
+        let mut owners = vec![parent];
+        owners.extend(self.endpoints.iter().map(|mac| on_parent(mac, Kind::Endpoint)));
+        owners.extend(self.guests.iter().map(|mac| on_parent(mac, Kind::Guest)));
+        owners.extend(devices.clone());
+        if self.has_learned {
+            owners.push(on_parent(&MacAddr::default(), Kind::Learned));
+        }
+
+        let by_mac = |owner: Owner| (Key { mac: owner.mac, device_list_position: 0 }, owner);
+        let list_key = |device_list_position| Key { mac: [0; 6], device_list_position };
+        let mut entries: Vec<_> = owners.into_iter().map(by_mac).collect();
+        entries.extend((1..=MAX_DEVICES).map(list_key).zip(devices));
+        entries.push((list_key(PARENT_POSITION), parent));
+        let object = Object::with_entries(BPF_OBJECT, &entries)?;
+        super::tc::attach(
+            netlink,
+            self.parent,
+            handle,
+            &object,
+            ["heddle_macvlan", "heddle_no_echo"],
+        )
+    }
 }

@@ -29,6 +29,8 @@ const TABLE_MAP: &str = "table";
 const VETH_FILTER: &str = "heddle_filter";
 const PARENT_FILTER: &str = "heddle_lan";
 
+const GUEST_FILTER: &str = "heddle_vm_match";
+const GUEST_CLASSIFIER: &str = "heddle_vm";
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 /// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that the loader replaces by its offset.
 const SKB_MEMBERS: [(&str, i32); 3] =
@@ -184,6 +186,17 @@ impl Programs {
     /// The socket filter for a parent device's packet sockets. It hides offloaded packets and the host's own frames.
     pub fn parent_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(PARENT_FILTER)
+    }
+
+    /// The socket filter that hides offloaded packets from the packet socket of a guest's TAP.
+    pub fn guest_filter(&self) -> Result<BorrowedFd<'_>, Error> {
+        self.program(GUEST_FILTER)
+    }
+
+    /// Attaches the program for a guest's TAP, ahead of its other tc filters. In flows, the TAP is a [parent](super::DeviceId::parent).
+    pub fn attach_guest(&self, netlink: &mut Netlink, index: u32) -> Result<(), Error> {
+        let program = self.program(GUEST_CLASSIFIER)?;
+        Ok(netlink.set_first_classifier(index, 1, program, GUEST_CLASSIFIER)?)
     }
 
     /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, to match heddle's packet sockets, which also see

@@ -12,6 +12,7 @@ pub(crate) mod cluster;
 pub mod cpu;
 pub(crate) mod daemon;
 pub mod flannel;
+pub mod guests;
 pub mod host;
 pub mod keys;
 pub mod machine;

@@ -2,7 +2,9 @@
 //! other layer 2 steps.
 
 pub mod anti_spoof;
+pub mod guest;
 pub(crate) mod host_port;
+pub mod lan;
 pub mod mss;
 pub mod multicast;
 pub mod neighbor;
@@ -24,7 +26,36 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::probe;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
-use crate::tables::{Port, Role, Tables};
+use crate::tables::{Features, Port, Role, Tables};
+
+/// Handles the control frames of [guests](guest) and [cards](lan), and drops what a blocked port receives.
+#[inline(always)]
+pub(crate) fn intercept(
+    state: &WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step {
+    const LAN: Features = Features::CARD.or(Features::BLOCKED);
+    if !from.port.bars.has(LAN.or(Features::GUEST)) {
+        Continue(())
+    } else if from.port.bars.has(LAN) {
+        lan::receive(state, tables, from, addresses, packet)
+    } else {
+        guest::receive(state, tables, from, addresses, packet)
+    }
+}
+
+/// Whether MAC addresses that are not configured can be behind `port`, in the network of `from`.
+pub(crate) fn learns_on(tables: &Tables, from: &Origin<'_>, port: &Port) -> bool {
+    let is_enabled = |port: &Port| port.bars.has(Features::TUNNEL_LEARNING);
+    let is_enabled_in_network = || from.host.is_some_and(|host| is_enabled(tables.port(host.port)));
+    match port.role {
+        Role::Tunnel(_) => !from.guarded && (is_enabled(port) || is_enabled_in_network()),
+        _ => port.learns,
+    }
+}
 
 /// Learns the source MAC address (IEEE 802.1Q-2018, 8.7) on ports that learn. Drops a frame whose source belongs to
 /// another port.
@@ -39,6 +70,17 @@ pub fn learn<T: Trace>(
         return Continue(());
     }
     let Some(key) = Key::of_word(from.segment, addresses.source) else { return Continue(()) };
+    learn_source::<T>(state, tables, from, key)
+}
+
+/// Learns a MAC address on the ingress port.
+#[inline(always)]
+pub(crate) fn learn_source<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    key: Key,
+) -> Step {
     let entry = Entry { port: from.id, generation: from.port.generation };
     if !state.fdb.knows(key, entry, state.tick) {
         return learn_slow::<T>(state, tables, from, key, entry);
@@ -164,6 +206,7 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
     port != packet.in_port
         && to.between(from).is_none()
+        && lan::passes_flood_copy(from, to, packet)
         && (!to.is_host_port() && !from.is_host_port()
             || host_port::passes_flood_copy(tables, port, packet))
 }

@@ -9,6 +9,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{List, Step, Trace, Verdict};
 use dataplane::wire::{icmpv6, igmp, ipv4, ipv6, membership, mld, protocol};
 
+use super::lan;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
@@ -37,6 +38,9 @@ pub fn forward<R, T: Trace>(
     if addresses.destination & !0xf == 0x0180_c200_0000 {
         return Break(Verdict::Drop(drops::RESERVED_GROUP));
     }
+    if addresses.destination == lan::NOTICE_GROUP.to_u64() {
+        return Break(lan::punt_notice(state, from));
+    }
     let flood_verdict = Break(Verdict::Flood(from.segment, List::ALL));
     let Some(row) = tables.segment(from.segment) else { return flood_verdict };
     let Some(snooping) = &row.snooping else { return flood_verdict };
@@ -49,7 +53,7 @@ pub fn forward<R, T: Trace>(
     Break(Verdict::Flood(from.segment, member_list))
 }
 
-/// Punts an IGMP or MLD message, or a peer's reachability probe, to the host stack, subject to the ingress port's rate limit.
+/// Punts a message for the control plane, such as an IGMP report or a peer's reachability probe, subject to the ingress port's rate limit.
 pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
         Some(limit) if limit.admits(state.now) => Verdict::Punt(host),

@@ -19,6 +19,7 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::address::Address;
 use crate::packet::headers::{address_to_sender, header_mut, layer3, layer4};
 use crate::packet::parse::MacAddresses;
+use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables, Unknown};
 
@@ -56,6 +57,7 @@ fn answer_request<T: Trace>(
     let Some(address) = target_address(packet) else { return Continue(()) };
     match tables.neighbors.find(Neighbor { segment: from.segment, address }) {
         Some(mac) if mac.to_u64() == addresses.source => Continue(()),
+        Some(mac) if unknown == Unknown::Flood && may_differ(tables, from, mac) => Continue(()),
         Some(mac) => {
             if rewrite_to_reply(mac, packet).is_none() {
                 return Continue(());
@@ -69,6 +71,14 @@ fn answer_request<T: Trace>(
             Unknown::Drop => Break(Verdict::Drop(drops::UNKNOWN_NEIGHBOR)),
         },
     }
+}
+
+/// Whether the endpoint that is configured with `mac` may use another MAC address, so that it has to answer itself. Requests of the host's
+/// kernel are always answered, since they do not reach peers.
+fn may_differ(tables: &Tables, from: &Origin<'_>, mac: MacAddr) -> bool {
+    let owner = || tables.stations.find(Key::new(from.segment, mac)?);
+    from.port.learns
+        && owner().is_some_and(|port| super::learns_on(tables, from, tables.port(port)))
 }
 
 /// The target address of an untagged ARP request or neighbour solicitation.

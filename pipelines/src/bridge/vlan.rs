@@ -84,7 +84,11 @@ pub fn leave<T: Trace>(
     egress: Egress,
     packet: &mut Packet,
 ) -> Step {
-    let Some(tagging) = trunk.tagging(egress.segment) else { return drop(drops::STALE_EGRESS) };
+    let Some(tagging) = trunk.tagging(egress.segment) else {
+        // A mirror's copy is in no segment, and keeps the tags that it had.
+        let is_mirrored = egress.segment == SegmentId::NONE;
+        return if is_mirrored { Continue(()) } else { drop(drops::STALE_EGRESS) };
+    };
     match tagging {
         Tagging::Tagged(vid) => {
             let tag = vlan::Tag::new(vid, packet.layers.marking);

@@ -29,7 +29,7 @@ pub fn remedy(reason: Reason) -> &'static str {
         MALFORMED => "The sender must send valid headers, with at most two VLAN tags.",
         GROUP_SOURCE => "The sender must use its own MAC address.",
         SPOOFED_MAC => {
-            "Send from the MAC address that `heddle show ports` lists for the endpoint, or set `anti_spoof = false` on its network."
+            "Set the endpoint's `mac` to the address that it sends from. If it needs several, set `anti_spoof = false` on its network."
         }
         SPOOFED_IP => {
             "Send from an address that `heddle show ports` lists for the endpoint, or set `anti_spoof = false` on its network."
@@ -37,6 +37,8 @@ pub fn remedy(reason: Reason) -> &'static str {
         SPOOFED_ARP | SPOOFED_ND => {
             "The endpoint must announce only its own addresses; or set `anti_spoof = false` on its network."
         }
+        ROGUE_DHCP => "To run a DHCP server in a guest, set `anti_spoof = false` on its network.",
+        LOOP => "Remove one of the two links that `heddle doctor` names, or run STP on the switch.",
         ROGUE_ROUTER => "In a network with `anti_spoof`, place routers behind its `parent` device.",
         STORM => "Reduce the port's flooded traffic, or raise `storm` in its `limits`.",
         HAIRPIN => "Hosts behind the same port must reach each other directly.",

@@ -61,6 +61,8 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     BAD_CHECKSUM = "bad_checksum", "A packet for the gateway had a wrong IPv4 header checksum or ICMP checksum.";
     CONNECTION_ENDED = "connection_ended", "A packet belonged to a service's connection that has expired or lost its backend, and was not one that gets a reset.";
     AWAITING_RECORDS = "awaiting_records", "heddle has just started, and the packet's destination or backend may be in records that have not arrived from another host yet.";
+    ROGUE_DHCP = "rogue_dhcp", "A guest sent a DHCP server's message.";
+    LOOP = "loop", "The port is blocked, because it forms a loop with another port.";
 }
 
 /// The first number of the host stack's drop reasons, well above those of the forwarding pipeline.

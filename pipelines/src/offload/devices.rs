@@ -14,8 +14,9 @@ use dataplane::wire::vlan::Tag;
 
 use crate::nat::published::RELAY_MAC;
 use crate::packet::outer::Decap;
+use crate::tables::fdb::Key;
 use crate::tables::fdb::PortGeneration;
-use crate::tables::{Role, Tables};
+use crate::tables::{Features, Role, Tables};
 
 /// A kernel network device with a tc offload program. For the underlay port it is one VXLAN device for all peers.
 #[derive(Debug, Clone)]
@@ -112,6 +113,7 @@ impl Devices {
         let device = match &row.role {
             Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
             Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
+            Role::Trunk(_) if row.bars.has(Features::GUEST) => return Err(Obstacle::Learns(port)),
             Role::Trunk(_) => self.of(port).filter(|device| device.id.is_parent()),
             _ => None,
         };
@@ -167,6 +169,12 @@ impl Devices {
         (from, ingress): (PortId, &Fields),
         (egress, frame): (Egress, &[u8]),
     ) -> bool {
+        let source = self.end(tables, ingress).map(|end| (end, ingress.stations()[0]));
+        let destination =
+            frame.first_chunk().map(|mac| ((egress.port, egress.segment), MacAddr(*mac)));
+        if source.into_iter().chain(destination).any(|(end, mac)| can_move(tables, end, mac)) {
+            return false;
+        }
         let (host_port, local_mac) = match self.check_path(tables, from, egress) {
             Err(Obstacle::Relayed) if ingress.tunnel().is_some() => {
                 (egress.port, Some(ingress.stations()[1]))
@@ -231,8 +239,10 @@ impl Devices {
 
     /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to a Linux bridge does.
     pub(super) fn learns_macs(&self, tables: &Tables, end: &Fields) -> bool {
-        end.device.is_parent()
-            || self.find(end.device).is_some_and(|device| tables.port(device.port).learns)
+        match self.find(end.device).map(|device| tables.port(device.port)) {
+            Some(port) => port.learns && !port.bars.has(Features::GUEST),
+            None => end.device.is_parent(),
+        }
     }
 
     /// The row of a device.
@@ -273,4 +283,19 @@ impl Devices {
     fn index_by_port(&self, port: PortId) -> Option<usize> {
         self.rows.binary_search_by_key(&port, |row| row.port).ok()
     }
+}
+
+/// Whether a MAC address was learned on a guest's port or a tunnel. Its flows stay with the workers, so that a failover takes effect
+/// with the next frame.
+fn can_move(tables: &Tables, (port, segment): (PortId, SegmentId), mac: MacAddr) -> bool {
+    let row = tables.port(port);
+    let Some(network) = tables.segment(segment) else { return false };
+    let may_learn = match row.role {
+        Role::Tunnel(_) => !network.guarded,
+        _ => row.learns && row.bars.has(Features::GUEST),
+    };
+    may_learn
+        && mac != RELAY_MAC
+        && network.gateway.as_ref().is_none_or(|gateway| gateway.mac != mac)
+        && Key::new(segment, mac).and_then(|key| tables.stations.find(key)).is_none()
 }

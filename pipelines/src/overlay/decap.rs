@@ -11,7 +11,7 @@ use dataplane::pipeline::{Step, Trace};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{arp, ipv4, ipv6, partial};
 
-use crate::bridge::multicast;
+use crate::bridge::{lan, multicast};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::drop;
@@ -40,7 +40,7 @@ pub fn enter<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     decap::<T>(state, tables, from, packet)?;
-    check_source(state, tables, from, addresses, packet)
+    check_source::<T>(state, tables, from, addresses, packet)
 }
 
 #[inline(always)]
@@ -126,8 +126,8 @@ fn strip_outer_headers(packet: &mut Packet, outer: Decap) -> Option<()> {
 
 /// Drops a frame with a source address that its peer may not use.
 #[inline(always)]
-fn check_source(
-    state: &WorkerState,
+fn check_source<T: Trace>(
+    state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
@@ -136,7 +136,7 @@ fn check_source(
     if is_from_peer_endpoint(tables, from, addresses, packet) {
         return Continue(());
     }
-    check_other_source(state, tables, from, addresses, packet)
+    check_other_source::<T>(state, tables, from, addresses, packet)
 }
 
 /// Whether the source MAC address is one of the peer's endpoints in the segment and, with anti-spoofing, the source
@@ -180,11 +180,11 @@ pub(crate) fn is_peer_endpoint(
 }
 
 /// Handles a peer's frame whose source is not one of its endpoints. Its kernel's frames, relayed ones and snooped IGMP and MLD pass;
-/// reachability probes are punted; the rest is dropped.
+/// reachability probes and notices are punted; the rest is learned where that is on, and dropped elsewhere.
 #[cold]
 #[inline(never)]
-fn check_other_source(
-    state: &WorkerState,
+fn check_other_source<T: Trace>(
+    state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
@@ -198,6 +198,9 @@ fn check_other_source(
         let Some(host) = from.host else { return drop(NO_HOST_STACK) };
         return Break(multicast::punt(state, from, host.port));
     }
+    if addresses.destination == lan::NOTICE_GROUP.to_u64() {
+        return Break(lan::punt_notice(state, from));
+    }
     let owner_port = tables.stations.find(key).filter(|_| addresses.source != from.gateway_mac);
     let is_endpoint = owner_port == Some(from.id);
     let is_allowed_snooping =
@@ -209,6 +212,11 @@ fn check_other_source(
     if is_relayed || is_from_kernel || is_allowed_snooping(tables, from.segment, addresses, packet)
     {
         return Continue(());
+    }
+    let is_reserved = addresses.source == from.gateway_mac
+        || [published::RELAY_MAC, multicast::SNOOPING_MAC].contains(&key.mac());
+    if owner_port.is_none() && !is_reserved && bridge::learns_on(tables, from, from.port) {
+        return bridge::learn_source::<T>(state, tables, from, key);
     }
     if !is_endpoint {
         state.note(bridge::misplaced(key, from, owner_port));

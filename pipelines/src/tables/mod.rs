@@ -9,6 +9,7 @@ pub mod conntrack;
 pub mod duplicates;
 pub mod exact;
 pub mod fdb;
+mod features;
 pub mod fragments;
 pub mod groups;
 pub mod host;
@@ -38,6 +39,7 @@ use dataplane::ids::{PortId, SegmentId};
 use dataplane::time::Tick;
 
 use fdb::Row;
+pub use features::Features;
 use groups::Groups;
 use host::HostLink;
 use maps::{Neighbor, Neighbors, Peers, Vnis};

@@ -7,6 +7,7 @@ use dataplane::drops::Reason;
 use dataplane::ids::{MacAddr, Mtu, SegmentId};
 use dataplane::wire::vlan::Vid;
 
+use super::Features;
 use super::fdb::PortGeneration;
 use super::policy::Policy;
 use super::rate_limit::RateLimiter;
@@ -81,13 +82,13 @@ pub struct Port {
     pub identity: Option<Arc<Identity>>,
     /// Whether source MAC addresses are learned. They are not if they are configured.
     pub learns: bool,
-    /// The port's isolation groups.
+    /// The port's isolation groups and features.
     pub bars: Bars,
     /// The maximum number of learned MAC addresses.
     pub mac_limit: u32,
     /// The storm limit for received broadcast, multicast and unknown unicast frames.
     pub storm: Option<Arc<RateLimiter>>,
-    /// The rate limit for received IGMP and MLD messages; `None` if they are not snooped.
+    /// The rate limit for received messages that the control plane handles, such as IGMP, MLD and DHCP; `None` if there are none.
     pub messages: Option<Arc<RateLimiter>>,
     /// The endpoint's ACL and DSCP marking, if it has any.
     pub policy: Option<Arc<Policy>>,
@@ -115,53 +116,72 @@ impl Default for Port {
     }
 }
 
-/// A port's isolation groups, as a bit mask. No frame passes between two ports that share a group.
+/// A port's isolation groups and its [`Features`]. No frame passes between two ports that share a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Bars(u8);
+pub struct Bars {
+    groups: u8,
+    features: Features,
+}
 
 impl Bars {
     /// No isolation: the port exchanges frames with all others.
-    pub const NONE: Self = Self(0);
+    pub const NONE: Self = Self::of_groups(0);
     /// An endpoint of an isolated network: it reaches neither other endpoints nor peers.
-    pub const ISOLATED: Self = Self(1);
+    pub const ISOLATED: Self = Self::of_groups(1);
     /// A peer: it reaches neither other peers (split horizon) nor isolated endpoints.
-    pub const PEER: Self = Self(3);
+    pub const PEER: Self = Self::of_groups(3);
 
     /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other ports.
-    pub const HOST_PORT: Self = Self(4);
+    pub const HOST_PORT: Self = Self::of_groups(4);
 
     /// The groups that separate a silent peer from the endpoints that have reused an address since it fell silent. Endpoints in such a group
     /// still reach each other.
     const FENCES: u8 = 0xf8;
 
+    const fn of_groups(groups: u8) -> Self {
+        Self { groups, features: Features::NONE }
+    }
+
+    /// Turns features on or off.
+    #[must_use]
+    pub const fn with(self, features: Features, is_on: bool) -> Self {
+        Self { features: self.features.with(features, is_on), ..self }
+    }
+
+    /// Whether the port has any of these features.
+    #[inline(always)]
+    pub const fn has(self, features: Features) -> bool {
+        self.features.has_any(features)
+    }
+
     /// These groups, and the one for the silent peer with this number. Peers from the fifth on share one.
     #[must_use]
     pub fn with_fence(self, number: usize) -> Self {
-        Self(self.0 | 8 << number.min(4))
+        Self { groups: self.groups | 8 << number.min(4), ..self }
     }
 
     /// These groups, without those of [`Bars::with_fence`].
     #[must_use]
     pub const fn without_fences(self) -> Self {
-        Self(self.0 & !Self::FENCES)
+        Self { groups: self.groups & !Self::FENCES, ..self }
     }
 
     /// Whether the port is the TAP that attaches the host's kernel to a network.
     #[inline(always)]
     pub const fn is_host_port(self) -> bool {
-        self.0 == Self::HOST_PORT.0
+        self.groups == Self::HOST_PORT.groups
     }
 
     /// Whether either port is in an isolation group.
     #[inline(always)]
     pub const fn any(self, other: Self) -> bool {
-        self.0 | other.0 != 0
+        self.groups | other.groups != 0
     }
 
     /// Whether the ports share a group. If not, frames may pass between them.
     #[inline(always)]
     pub(crate) const fn share_group(self, other: Self) -> bool {
-        self.0 & other.0 & !Self::HOST_PORT.0 != 0
+        self.groups & other.groups & !Self::HOST_PORT.groups != 0
     }
 
     /// The drop reason for frames between two ports; `None` if they may pass.
@@ -172,8 +192,8 @@ impl Bars {
 
     #[cold]
     const fn drop_reason(self, other: Self) -> Option<Reason> {
-        let has_peer = (self.0 | other.0) & Self::PEER.0 == Self::PEER.0;
-        match self.0 & other.0 & Self::PEER.0 {
+        let has_peer = (self.groups | other.groups) & Self::PEER.groups == Self::PEER.groups;
+        match self.groups & other.groups & Self::PEER.groups {
             0 if has_peer => Some(drops::STALE_EGRESS),
             0 => None,
             1 => Some(drops::ISOLATED),

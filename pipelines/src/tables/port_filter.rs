@@ -12,6 +12,15 @@ pub(crate) struct PortFilter([AtomicU8; SLOTS]);
 pub(crate) static ALL: PortFilter = PortFilter([const { AtomicU8::new(1) }; SLOTS]);
 
 impl PortFilter {
+    pub(crate) const fn of(mut ports: &[u16]) -> Self {
+        let mut slots = [const { AtomicU8::new(0) }; SLOTS];
+        while let [port, rest @ ..] = ports {
+            slots[port.swap_bytes() as usize % SLOTS] = AtomicU8::new(1);
+            ports = rest;
+        }
+        Self(slots)
+    }
+
     #[inline(always)]
     pub(crate) fn insert(&self, port: u16) {
         // Avoid the store if possible, so that other workers keep the cache line.

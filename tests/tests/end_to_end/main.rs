@@ -46,6 +46,7 @@ mod floods;
 mod foreign_objects;
 mod ftp;
 mod gateway;
+mod guests;
 mod host;
 mod hostile;
 mod hostile_devices;

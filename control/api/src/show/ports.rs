@@ -26,7 +26,7 @@ pub struct Port {
     pub network: String,
     /// `file` or `api`; `network` for a parent device.
     pub origin: String,
-    /// `tap`, `veth`, `device`, `memory` or `pcap`, `uplink` or `underlay`.
+    /// `tap`, `veth`, `device`, `guest`, `memory` or `pcap`, `uplink` or `underlay`.
     pub kind: String,
     /// The I/O backend and the reason for it, where there is a choice.
     pub io: Option<String>,
@@ -40,7 +40,7 @@ pub struct Port {
     pub addresses: Vec<String>,
     /// Whether the port forwards frames.
     pub state: State,
-    /// Why the port is waiting, or a problem with its device.
+    /// Why the port is waiting, or a problem with its device. For a guest, it is null only while that is attached and on this host.
     pub reason: Option<String>,
     /// Frames received. A GSO packet counts as one.
     pub rx_packets: u64,
@@ -107,6 +107,9 @@ impl Port {
 
     fn state_cell(&self) -> String {
         match (self.state, &self.reason) {
+            (State::Serving, reason) if self.kind == config::Guest::KIND => {
+                reason.as_deref().unwrap_or("guest attached").to_owned()
+            }
             (State::Serving, reason) => {
                 let io_suffix = self.io.as_ref().map(|io| format!(" by {io}"));
                 let problem = reason.as_ref().map(|reason| format!(", but {reason}"));
@@ -131,7 +134,7 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
     let (state, reason) = match &port.device {
         Device::Waiting { reason, .. } => (State::Waiting, Some(reason.clone())),
         Device::Tap { .. } | Device::Driven { .. } | Device::Memory(_) => {
-            (State::Serving, port.narrow.as_ref().map(ToString::to_string))
+            (State::Serving, problem_of(switch, port))
         }
     };
     let (io, mac) = match &port.device {
@@ -153,6 +156,7 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
         drops: sum(&port.counters, |c| c.drops.total()),
         ..Port::default()
     };
+    let model = switch.inventory.model();
     let as_uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
     match &port.owner {
         // The names differ only for heddle's port in a Linux bridge, which is shown as an uplink.
@@ -161,9 +165,12 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
         }
         Owner::Endpoint(endpoint) => Port {
             origin: origin(endpoint.origin),
-            kind: endpoint.spec.device.kind().to_owned(),
+            kind: model.kind_of(endpoint).to_owned(),
             netns: endpoint.spec.device.netns().map(ToString::to_string),
-            mac: endpoint.mac.to_string(),
+            mac: model
+                .guest(&endpoint.spec.name)
+                .map_or(endpoint.mac, |guest| guest.mac)
+                .to_string(),
             addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
             ..row
         },
@@ -174,6 +181,23 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
             Port { origin: origin(Origin::File), kind: "underlay".to_owned(), addresses, ..row }
         }
     }
+}
+
+/// Why an open port does not forward everything.
+fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
+    if let Some((_, other)) = switch.loops().iter().find(|(blocked, _)| *blocked == port.name()) {
+        return Some(format!("blocked: it forms a loop with {other}"));
+    }
+    let Some(guest) = switch.inventory.model().guest(port.name()) else {
+        return port.narrow.as_ref().map(ToString::to_string);
+    };
+    let problem = match (guest.is_standby, port.has_carrier()) {
+        (false, true) => return None,
+        (false, false) => "no guest attached",
+        (true, true) => "standby, guest attached",
+        (true, false) => "standby, no guest attached",
+    };
+    Some(problem.to_owned())
 }
 
 /// The network of a port, or all networks of an uplink.

@@ -52,6 +52,16 @@ impl AllowedClients {
     }
 }
 
+/// The ID of a user of this host, who is given by name or by number.
+pub fn user_id(user: &str) -> Option<u32> {
+    lookup_id(&Accounts::load().etc_passwd, user).or_else(|| user.parse().ok())
+}
+
+/// The ID of a group of this host, which is given by name or by number.
+pub fn group_id(group: &str) -> Option<u32> {
+    lookup_id(&Accounts::load().etc_group, group).or_else(|| group.parse().ok())
+}
+
 /// The role of the client of `stream`. The users in `viewers` have read-only access.
 pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     let Ok(peer) = stream.peer_cred() else { return Role::Stranger };
@@ -76,7 +86,6 @@ impl Accounts {
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
-        let lookup_id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
         AllowedClients {
             admin_gid: lookup_id(&self.etc_group, ADMIN_GROUP),
             viewer_uids: viewers
@@ -105,6 +114,10 @@ impl Accounts {
         let is_primary = group.get(2).is_some_and(|id| *id == gid.to_string());
         is_primary || name.is_some_and(|name| members.into_iter().any(|member| member == name))
     }
+}
+
+fn lookup_id(text: &str, name: &str) -> Option<u32> {
+    find_entry(text, 0, name)?.get(2)?.parse().ok()
 }
 
 /// Finds the line of a passwd(5) or group(5) file whose column `field` (from zero) equals `value`, and returns its columns.

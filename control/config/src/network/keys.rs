@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use dataplane::ids::{Mtu, Vni};
 use dataplane::wire::vlan::Vid;
@@ -17,13 +18,14 @@ use super::subnet::SUBNET;
 use super::{Driver, Network};
 use crate::device::Io;
 use crate::document::values::{
-    self, ADDRESS, BOOLEAN, DEVICE_NAME, DURATION, IP_PREFIX, MTU_OR_AUTO, NAME,
+    self, ADDRESS, BOOLEAN, DEVICE_NAME, DURATION, IP_PREFIX, MTU_OR_AUTO, NAME, ValueError,
 };
 use crate::document::{Format, Table, integer, keys, list, map, table};
+use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
 
-// `Routing::add_to_json` serializes the NAT, gateway mode and swarm keys, because `Network` has no fields for them.
+// `Routing::add_to_json` serializes the NAT, gateway mode, swarm and peer keys, because `Network` has no fields for them.
 keys! {
     /// The keys of `[[network]]`.
     pub const NETWORK: "[[network]]";
@@ -36,8 +38,8 @@ keys! {
     /// VXLAN](overlays.md).
     driver: Driver = Driver::FORMAT, required: "driver = \"bridge\", \"vlan\" or \"overlay\"",
         json: network.driver;
-    /// Host device that the network is attached to.
-    parent: String = DEVICE_NAME, json: lan_parent(network).map(|parent| &parent.device);
+    /// Host device that the network is attached to. VLANs without one stay on this host.
+    parent: String = DEVICE_NAME, json: parent_device(network).map(|parent| &parent.device);
     /// Let endpoints [share the parent's MAC address](vlans.md#ipvlan) on the wire, as ipvlan's L2
     /// mode does.
     ipvlan: bool = BOOLEAN, default: false,
@@ -47,15 +49,16 @@ keys! {
     bridge: String = DEVICE_NAME, json: network.bridge();
     /// I/O backend of the parent device. Networks that share a parent must not set different
     /// backends.
-    io: Io = Io::FORMAT, default: "auto", json: lan_parent(network).map(|parent| parent.io);
+    io: Io = Io::FORMAT, default: "auto", json: parent_device(network).map(|parent| parent.io);
     /// Drive the parent with AF_PACKET, which [flow offload](offload.md#parents) needs, even before
     /// it has a veth endpoint, unless one of its networks sets `io`.
     prefer_offload: bool = BOOLEAN, default: false,
         json: lan_parent(network).filter(|parent| parent.prefer_offload).map(|_| true);
     /// VLAN ID of a single-VLAN network. Endpoints receive its frames untagged.
     vlan: Vid = VLAN_ID, json: lan_parent(network).and_then(Parent::vlan).map(Vid::number);
-    /// VLAN IDs of a trunk network, instead of `vlan`. Endpoints receive their frames tagged.
-    trunk: Vid = list(&VLAN_ID),
+    /// VLAN IDs of a trunk network, or ranges of them, instead of `vlan`. Endpoints receive their
+    /// frames tagged.
+    trunk: RangeInclusive<Vid> = list(&VLAN_RANGE),
         json: lan_trunk(network).map(|trunk| Vec::from_iter(trunk.tagged.iter().map(|id| id.number())));
     /// Native VLAN of a trunk: untagged on the endpoints and on the parent.
     native: Vid = VLAN_ID, json: lan_trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
@@ -117,6 +120,14 @@ keys! {
     /// [Encrypt](encryption.md) an overlay's traffic between hosts. Peers need a `fingerprint`.
     encrypted: bool = BOOLEAN, default: false,
         json: network.overlay.map(|overlay| overlay.encrypted);
+    /// Static peers of an overlay that can have endpoints for which there is no `[[remote]]`:
+    /// guests that [migrate](guests.md#migration) between them, and those found by `learning`.
+    peers: String = list(&NAME);
+
+    /// [Learn MAC addresses](overlays.md#learning) from an overlay's static peers. It needs
+    /// `anti_spoof = false`.
+    learning: bool = BOOLEAN, default: false;
+
     /// DNS settings.
     dns: Table = table(&DNS), json: network.dns.to_json();
     /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the
@@ -126,6 +137,21 @@ keys! {
 }
 
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
+
+const VLAN_RANGE: Format<RangeInclusive<Vid>> = Format::new(
+    Shape::AnyOf(&[VLAN_ID.shape, Shape::text("a range", "100-199", "^[0-9]+-[0-9]+$")]),
+    |node| {
+        let Some(text) = node.as_str() else { return (VLAN_ID.parse)(node).map(|id| id..=id) };
+        let expected = "a number from 1 to 4094, or an ascending range such as \"100-199\"";
+        parse_vlan_range(text).ok_or_else(|| ValueError::bad_value(expected, ""))
+    },
+);
+
+fn parse_vlan_range(text: &str) -> Option<RangeInclusive<Vid>> {
+    let (first, last) = text.split_once('-').filter(|_| !text.contains('+'))?;
+    let range = Vid::new(first.parse().ok()?)?..=Vid::new(last.parse().ok()?)?;
+    (!range.is_empty()).then_some(range)
+}
 
 /// The format of the MAC ageing time. The range is that of IEEE 802.1Q-2018, 8.8.3, but starts at 1 s instead of 10 s, so that tests are
 /// fast.
@@ -137,6 +163,10 @@ const AGEING_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
 /// The network's parent device, unless that is a Linux bridge that heddle creates.
 fn lan_parent(network: &Network) -> Option<&Parent> {
     network.parent.as_ref().filter(|_| network.is_on_lan())
+}
+
+fn parent_device(network: &Network) -> Option<&Parent> {
+    lan_parent(network).filter(|parent| parent.has_device())
 }
 
 fn lan_trunk(network: &Network) -> Option<&Trunk> {

@@ -237,7 +237,8 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
             prefixes.push(prefix);
         }
     }
-    let new_subnet = if fields.has("parent") { Subnet::shared } else { Subnet::new };
+    let new_subnet =
+        if fields.has("parent") || fields.has("vlan") { Subnet::shared } else { Subnet::new };
     let mut subnets: Vec<Subnet> = prefixes.into_iter().map(new_subnet).collect();
     read_gateways(fields, &mut subnets, Keys::gateway, true);
     read_gateways(fields, &mut subnets, Keys::gateway6, false);

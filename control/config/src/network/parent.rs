@@ -20,10 +20,13 @@ use crate::document::report::{Kind, Problem};
 const PARENT_KEYS: [&str; 8] =
     ["parent", "vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"];
 
+/// The name under which the VLAN networks without a `parent` share their VLANs. No device can have it.
+pub const LOCAL_VLANS: &str = "vlans:local";
+
 /// The host device that connects a network to a LAN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
-    /// The device's name in heddle's own namespace.
+    /// The device's name in heddle's own namespace, or [`LOCAL_VLANS`].
     pub device: String,
     /// The I/O backend.
     pub io: Io,
@@ -79,8 +82,8 @@ impl Parent {
             Driver::Bridge => (fields.explicit(Keys::parent), Some(read_untagged(fields))),
             Driver::Vlan => {
                 fields.require_driver(&["bridge"], "vlan", "bridge");
-                let device = fields.require(Keys::parent, "the device that carries the VLAN");
-                (device, read_vlans(fields))
+                let device = fields.explicit(Keys::parent);
+                (device.or_else(|| Some(LOCAL_VLANS.to_owned())), read_vlans(fields))
             }
         };
         if !fields.has("parent") {
@@ -103,6 +106,11 @@ impl Parent {
         let (device, lan) = (fields.explicit(Keys::bridge), read_untagged(fields));
         let (io, kind) = (Io::AfPacket, ParentKind::Bridge);
         Some(Self { device: device?, io, prefer_offload: false, lan, kind })
+    }
+
+    /// Whether the network's frames leave by a device. If not, its VLANs stay on this host.
+    pub fn has_device(&self) -> bool {
+        self.device != LOCAL_VLANS
     }
 
     /// Whether the network is a trunk.
@@ -162,11 +170,15 @@ fn read_trunk(fields: &mut Fields<'_>) -> Trunk {
         let (path, advice) = (fields.path("trunk"), "or write `vlan` for a network of one VLAN");
         fields.report(Problem::new(Kind::BadValue, path, "none", "at least one VLAN", advice));
     }
-    for (path, vid) in listed_vids {
-        if Some(vid) == native {
-            fields.conflict_at(path, vid, "a VLAN other than the native one, which is untagged");
-        } else if !tagged.insert(vid) {
-            fields.conflict_at(path, vid, "each VLAN once");
+    for (path, range) in listed_vids {
+        let (first, last) = range.into_inner();
+        let vids = (first.number()..=last.number()).filter_map(Vid::new);
+        // A range may include the native VLAN.
+        let mut vids = vids.filter(|vid| Some(*vid) != native);
+        if first == last && Some(first) == native {
+            fields.conflict_at(path, first, "a VLAN other than the native one, which is untagged");
+        } else if let Some(repeated) = vids.find(|vid| !tagged.insert(*vid)) {
+            fields.conflict_at(path, repeated, "each VLAN once");
         }
     }
     Trunk { tagged: tagged.into_iter().collect(), native }

@@ -10,7 +10,7 @@ use crate::document::{Fields, Node, Path, keywords};
 /// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
 
-/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to a Docker swarm.
+/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to a Docker swarm and to static peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
@@ -19,6 +19,8 @@ pub struct Routing {
     snat: Vec<IpAddr>,
     swarm: Option<String>,
     is_swarm_subnet: bool,
+    peers: Vec<String>,
+    learning: bool,
 }
 
 /// How external hosts reach a network's endpoints.
@@ -53,6 +55,8 @@ impl Routing {
         snat: Vec::new(),
         swarm: None,
         is_swarm_subnet: false,
+        peers: Vec::new(),
+        learning: false,
     };
 
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
@@ -70,6 +74,9 @@ impl Routing {
         }
         if routing.is_swarm_subnet && network.parent.is_some() {
             fields.conflict("swarm_subnet", true, "a network without `parent` and `bridge`");
+        }
+        if routing.learning && network.anti_spoof && network.overlay.is_some() {
+            fields.conflict("learning", true, "a network with `anti_spoof = false`");
         }
         for (index, address) in routing.snat.iter().enumerate() {
             let is_v4 = address.is_ipv4();
@@ -104,7 +111,19 @@ impl Routing {
             snat: fields.list(Keys::snat),
             swarm: fields.explicit(Keys::swarm),
             is_swarm_subnet: fields.get(Keys::swarm_subnet),
+            peers: fields.list(Keys::peers),
+            learning: fields.get(Keys::learning),
         }
+    }
+
+    /// The static peers that can have endpoints for which there is no remote.
+    pub fn peers(&self) -> &[String] {
+        &self.peers
+    }
+
+    /// Whether MAC addresses are learned from static peers.
+    pub fn learns_from_static_peers(&self) -> bool {
+        self.learning
     }
 
     /// Whether a Docker swarm chose the network's subnet, and no user did.
@@ -142,6 +161,12 @@ impl Routing {
         }
         if let Some(swarm) = &self.swarm {
             json[Keys::swarm.spec.name] = swarm.as_str().into();
+        }
+        if !self.peers.is_empty() {
+            json[Keys::peers.spec.name] = self.peers.clone().into();
+        }
+        if self.learning {
+            json[Keys::learning.spec.name] = true.into();
         }
         if self.is_swarm_subnet {
             json[Keys::swarm_subnet.spec.name] = true.into();

@@ -1,7 +1,8 @@
 //! Reads the keys that describe a port's device: `kind`, `netns`, `device` and `io`.
 
+use super::guest::{GUEST_KEYS, default_tap_name};
 use super::keys::PortKeys as Keys;
-use crate::device::{Device, Netns};
+use crate::device::{Device, Io, Netns};
 use crate::document::values::{self, PATH};
 use crate::document::{Fields, Format, keywords};
 use crate::schema::shape::Shape;
@@ -12,6 +13,7 @@ pub(crate) enum DeviceKind {
     Handover,
     Veth,
     Existing,
+    Guest,
     Memory,
     Pcap,
 }
@@ -21,6 +23,7 @@ keywords!(DeviceKind {
     "handover" => Handover,
     "veth" => Veth,
     "device" => Existing,
+    "guest" => Guest,
     "memory" => Memory,
     "pcap" => Pcap,
 });
@@ -56,7 +59,7 @@ impl Device {
         kind.keyword()
     }
 
-    pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+    pub(super) fn read(fields: &mut Fields<'_>, port: &str) -> Option<Self> {
         let kind = fields.explicit(Keys::kind)?;
         let with_kind = format!("with kind = \"{kind}\"");
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap) {
@@ -66,7 +69,15 @@ impl Device {
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap | DeviceKind::Tap) {
             fields.forbid(&["io"], &with_kind, "for kind = \"veth\" or \"device\"");
         }
+        if kind != DeviceKind::Guest {
+            fields.forbid(&GUEST_KEYS, &with_kind, "for kind = \"guest\"");
+        }
         Some(match kind {
+            DeviceKind::Guest => {
+                fields.forbid(&["netns", "io"], &with_kind, "for kind = \"veth\" or \"device\"");
+                let name = fields.explicit(Keys::device).unwrap_or_else(|| default_tap_name(port));
+                Self::Existing { netns: None, name, io: Io::AfPacket }
+            }
             DeviceKind::Tap => {
                 let name = fields.get(Keys::device);
                 let expected = "a namespace's name or path, since a tap is moved into one";

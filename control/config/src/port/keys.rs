@@ -4,12 +4,13 @@ use dataplane::ids::MacAddr;
 
 use super::device::{DeviceKind, NETNS};
 use super::dscp::{DSCP, Dscp};
+use super::guest::ACCOUNT;
 use super::limits::LIMITS;
 use super::mirror::{MIRROR_TO, Mirror};
 use super::{Address, PORT_ADDRESS, Port};
 use crate::device::{Io, Netns};
 use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
-use crate::document::{Table, keys, list, table};
+use crate::document::{Table, integer, keys, list, table};
 use crate::network::acl::{RULE, Rule};
 use crate::text;
 
@@ -22,11 +23,12 @@ keys! {
     network: String = NAME, required: "a network's name", json: port.network;
     /// Name of the endpoint, unique across all networks.
     name: String = NAME, required: "the port's name", json: port.name;
-    /// Device type. tap: heddle creates a TAP device; handover: heddle creates a device for a
+    /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a device for a
     /// container engine to move; veth: heddle creates a veth pair and keeps one end; device: an
-    /// existing device, left unchanged; memory and pcap: for tests and `heddle replay`.
+    /// existing device, left unchanged; guest: heddle creates a TAP device for a [virtual
+    /// machine](guests.md); memory and pcap: for tests and `heddle replay`.
     kind: DeviceKind = DeviceKind::FORMAT,
-        required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"memory\" or \"pcap\"",
+        required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"guest\", \"memory\" or \"pcap\"",
         json: port.device.kind();
     /// I/O backend of a veth or existing device. A handover port is a veth if this is set, and a TAP
     /// device otherwise.
@@ -35,7 +37,8 @@ keys! {
     /// existing device, the namespace that it is in, by default the one heddle runs in. It is a name
     /// under /run/netns, or a path such as /proc/1234/ns/net.
     netns: Netns = NETNS, json: text::opt_string(port.device.netns());
-    /// Name of the device in that namespace. Required for the kinds device and handover.
+    /// Name of the device in that namespace. Required for the kinds device and handover. A guest's TAP is
+    /// named `hdv-NAME` by default.
     device: String = DEVICE_NAME, default: "eth0", json: port.device.name();
     /// The endpoint's IP addresses. One is allocated for each IP version that is not listed, except
     /// on a handover port that lists any address.
@@ -61,4 +64,21 @@ keys! {
     /// [Mirror](policy.md#mirroring) all packets that the endpoint sends and receives to this port,
     /// which must not itself be mirrored.
     mirror_to: String = MIRROR_TO, json: port.mirror.as_ref().map(Mirror::to_json);
+
+    /// User who may open a guest's TAP. Without `user` and `group`, only root may.
+    user: String = ACCOUNT;
+
+    /// Group that may open a guest's TAP. With `user` as well, a process must match both.
+    group: String = ACCOUNT;
+
+    /// Number of queues with which the hypervisor opens a guest's TAP.
+    queues: u16 = integer!(1, 256), default: 1;
+
+    /// Let a guest [migrate](guests.md#migration) to a host that has it as `standby`. It then has
+    /// only the addresses in `address`.
+    movable: bool = BOOLEAN, default: false;
+
+    /// Prepare a guest's arrival from another host. The port takes the guest's addresses with its
+    /// first frame. This implies `movable`.
+    standby: bool = BOOLEAN, default: false;
 }

@@ -2,6 +2,7 @@
 
 mod device;
 pub(crate) mod dscp;
+pub(crate) mod guest;
 pub(crate) mod keys;
 pub(crate) mod limits;
 pub(crate) mod mirror;
@@ -17,6 +18,7 @@ use ipnet::IpNet;
 use thiserror::Error;
 
 use self::dscp::Dscp;
+use self::guest::Guest;
 use self::keys::PortKeys as Keys;
 use self::limits::Limits;
 use self::mirror::Mirror;
@@ -77,9 +79,9 @@ const PORT_ADDRESS: Format<Address> = Format::new(
 impl Port {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let (network, name) = (fields.explicit(Keys::network), fields.explicit(Keys::name));
-        let device = Device::read(fields);
+        let device = Device::read(fields, name.as_deref().unwrap_or_default());
         let is_handover = device.as_ref().is_some_and(Device::is_an_engines);
-        let port = Self {
+        let mut port = Self {
             addresses: fields.list(Keys::address),
             allocate: fields.get(Keys::allocate),
             reuse: fields.explicit(Keys::reuse).unwrap_or(Keys::reuse.default() || is_handover),
@@ -93,6 +95,9 @@ impl Port {
             name: name?,
             device: device?,
         };
+        if fields.explicit(Keys::kind) == Some(device::DeviceKind::Guest) {
+            port = Guest::read(fields, port).port;
+        }
         fields.is_valid().then_some(port)
     }
 

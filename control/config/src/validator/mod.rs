@@ -23,8 +23,8 @@ use self::step::Step;
 use self::tunnels::TunnelIndex;
 use crate::service::{PortClaims, Service, protocol_name};
 use crate::{
-    Address, Driver, Io, Netns, Network, Parent, ParentKind, Peer, Port, Problem, Remote, Sa,
-    Underlay, gateway_mac,
+    Address, Driver, Guest, Io, Netns, Network, Parent, ParentKind, Peer, Port, Problem, Remote,
+    Sa, Underlay, gateway_mac,
 };
 
 const MAX_REMOTES: usize = 1_000_000;
@@ -125,6 +125,16 @@ impl ObjectValidator {
         problems_to_result(problems)?;
         self.insert_port(port);
         Ok(())
+    }
+
+    /// Validates a guest that is on another host, and adds its [standby port](Guest::standby_port). A remote may have its addresses.
+    pub fn add_standby(&mut self, guest: &Guest) -> Result<(), Vec<Problem>> {
+        let remote_owners = std::mem::take(&mut self.ip_owners.remote);
+        let result = self.add_port(&guest.port);
+        self.ip_owners.remote = remote_owners;
+        result?;
+        self.remove_port(&guest.port);
+        self.add_port(&guest.standby_port())
     }
 
     /// Validates a service against the other objects, and adds it. Its backends need not exist yet.

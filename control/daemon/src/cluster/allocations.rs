@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
 use cluster::ipam::allocator::{AllocError, AllocRequest, Grant, Shortage};
@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::ingress_ports::to_allocate;
+use super::moves;
 use super::networks::create_request;
 use super::services::resolved_spec;
 use super::shortages::Shortages;
@@ -27,12 +28,16 @@ use super::state::{ClusterState, SharedState};
 use crate::Kind;
 use crate::reconcile::{ClusterHooks, LocalState};
 
+/// How soon the claim of a guest's address is repeated while its previous host still has it.
+const MOVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 
 /// The allocation requests that the daemon sends to the managers in the background, rather than for an API call.
 #[derive(Default)]
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
+    /// Each with the time from which it may be sent again.
     refused: Vec<(AllocRequest, Instant)>,
     pub(super) shortages: Shortages,
 }
@@ -94,7 +99,7 @@ impl ClusterState {
             Kind::Network => return self.shared.network_request(body),
             Kind::Endpoint => {
                 let port = config::Port::from_json(body.clone()).ok()?;
-                if self.is_addressed_by_swarm(&port) {
+                if self.is_addressed_by_swarm(&port) || moves::is_standby(local.model(), body) {
                     return None;
                 }
                 let addresses = Vec::from_iter(port.addresses.iter().map(|address| address.ip));
@@ -168,8 +173,7 @@ impl ClusterState {
 impl AllocationRequests {
     /// Whether any request that the managers refused is due for a retry, or a step of a shortage is.
     pub(super) fn is_retry_due(&self) -> bool {
-        !self.shortages.is_empty()
-            || self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
+        !self.shortages.is_empty() || self.refused.iter().any(|(_, due)| *due <= Instant::now())
     }
 
     /// Requests the allocations that this host needs and releases unused ones. Does nothing while earlier requests await a reply.
@@ -206,7 +210,7 @@ impl AllocationRequests {
                         && first == last
                     {
                         self.shortages.add(Shortage::new(network, *v6));
-                        self.refused.push((request, Instant::now()));
+                        self.refused.push((request, Instant::now() + REFUSAL_RETRY_INTERVAL));
                     }
                     state.apply_grant(local, grant, &pending);
                 }
@@ -240,6 +244,12 @@ impl AllocationRequests {
                 let error = local.replan(state).err();
                 error.map(|error| format!("no address is available to replace {address}: {error}"))
             }
+            (
+                AllocRequest::Claim { network, address },
+                GrantError::Refused(AllocError::Taken { .. }),
+            ) if moves::is_of_movable_guest(local.model(), network, *address) => {
+                return self.refused.push((request, Instant::now() + MOVE_RETRY_INTERVAL));
+            }
             (_, GrantError::Refused(refusal)) => {
                 let reason = state.shared.refusal_message(refusal);
                 Some(format!("managers refused an allocation that this host needs: {reason}"))
@@ -249,14 +259,15 @@ impl AllocationRequests {
             }
         };
         warning.into_iter().for_each(|text| state.warnings.warn(text));
-        self.refused.push((request, Instant::now()));
+        self.refused.push((request, Instant::now() + REFUSAL_RETRY_INTERVAL));
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
     fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
         if !state.releases.is_awaited() {
-            let shortage_requests = self.shortages.next_requests(state, &idle);
+            let mut shortage_requests = state.return_vacated(local, &mut self.shortages);
+            shortage_requests.extend(self.shortages.next_requests(state, &idle));
             if !shortage_requests.is_empty() {
                 return shortage_requests;
             }
@@ -272,7 +283,7 @@ impl AllocationRequests {
             }
             denial.is_none()
         });
-        self.refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
+        self.refused.retain(|(_, due)| *due > Instant::now());
         let may_send = |request: &AllocRequest| self.refused.iter().all(|(old, _)| old != request);
         requests.retain(may_send);
         idle.retain(|block| !state.releases.is_awaited() && may_send(&release_request(block)));

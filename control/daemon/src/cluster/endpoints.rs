@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster::HostId;
 use cluster::records::{EndpointRecord, Records};
-use model::{Desired, Model, Origin, PlanError, Stored};
+use model::{Model, Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
 use super::state::ClusterState;
@@ -49,6 +49,10 @@ impl Topology {
     ) {
         let replaced = state.replace_silent_endpoints(local, &keys);
         keys.extend(replaced);
+        // An endpoint that has moved is added in the same table update that removes it from its old host, so services keep it.
+        if keys.iter().any(|key| is_imported(local, key)) {
+            keys.extend(self.rejected_endpoints.keys().cloned());
+        }
         let update_and_key = |key| (self.remote_update(local.model(), state, &key), key);
         let mut updates: Vec<_> = keys.into_iter().map(update_and_key).collect();
         // Apply removals first, so that an endpoint that has moved does not conflict with its entry for the old host.
@@ -90,7 +94,7 @@ impl Topology {
         let mut new_objects = local.objects().clone();
         updates.iter().for_each(|(key, _)| _ = new_objects.remove(&(Kind::Remote, key.clone())));
         let objects: Vec<_> = new_objects.values().cloned().collect();
-        let (mut desired, _) = Desired::new(local.config(), &objects);
+        let mut desired = local.desired_with(&objects);
         let mut keys_by_label = HashMap::new();
         for (key, object) in updates.into_iter().filter_map(|(key, object)| Some((key, object?))) {
             let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
@@ -171,8 +175,12 @@ pub(super) fn endpoint_keys(
 }
 
 /// Whether another host's endpoint is in the local model.
-pub(super) fn is_imported(local: &LocalState, (host, name): &EndpointKey) -> bool {
-    local.object(Kind::Remote, &(key_prefix(*host) + name)).is_some()
+pub(super) fn is_imported(local: &LocalState, key: &EndpointKey) -> bool {
+    local.object(Kind::Remote, &storage_key(key)).is_some()
+}
+
+pub(super) fn storage_key((host, name): &EndpointKey) -> String {
+    key_prefix(*host) + name
 }
 
 fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {

@@ -31,10 +31,15 @@ pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr
 }
 
 /// Builds a placeholder endpoint record, without addresses, for the overlays that need one and have no local endpoint, so that this host's kernel can
-/// still use them. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
+/// still use them. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it. A
+/// network with a movable guest always has one, so that its tunnels exist before, during and after a move.
 fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
         let has_services = || model.services_of(network.id).next().is_some();
+        let mut guests = model.guests().map(|guest| &guest.spec);
+        if guests.any(|guest| guest.is_movable() && guest.port.network == network.spec.name) {
+            return true;
+        }
         (network.origin == Origin::File || !network.publishes && has_services())
             && !network.spec.internal
             && model.endpoints_of(&network.spec.name).next().is_none()
@@ -88,15 +93,15 @@ impl PublishedRecords {
             replace_items(records, old_host_items, self.host_items.clone());
         }
         let mut affected_services = BTreeSet::new();
-        for (_, old, new) in model.endpoints.changes(&self.endpoints) {
+        for (name, old, new) in model.endpoints.changes(&self.endpoints) {
             let [old_record, new_record] = [old, new].map(|local| endpoint_item(model, local?));
-            replace_items(records, old_record, new_record);
+            replace_items(records, old_record, new_record.filter(|_| !model.is_standby(name)));
             let backend_services =
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backend_services.map(|service| &service.spec.name));
         }
         for (name, ..) in model.selectors().changes(&self.selectors) {
-            let endpoint = model.endpoints.get(name);
+            let endpoint = model.endpoints.get(name).filter(|_| !model.is_standby(name));
             replace_items(records, None, endpoint.and_then(|local| endpoint_item(model, local)));
         }
         self.selectors = model.selectors().clone();

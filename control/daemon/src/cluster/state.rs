@@ -16,6 +16,7 @@ use super::catalog::Catalog;
 use super::convergence::ConvergenceProbes;
 use super::hosts::RemoteHosts;
 use super::local_records::{PublishedRecords, host_mac};
+use super::moves::VacatedAddresses;
 use super::swarm_node::SwarmNode;
 use super::tunnels::TunnelMonitor;
 use crate::kind::{is_remote_change, vni_of};
@@ -35,6 +36,7 @@ pub(crate) struct ClusterState {
     /// The records that this host last published; `None` outside a cluster.
     pub(super) published: Option<PublishedRecords>,
     pub(super) releases: PendingReleases,
+    pub(super) vacated: VacatedAddresses,
     pub(super) warnings: WarnOnce,
     /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
     pub(super) should_retry_rejected: bool,
@@ -80,6 +82,7 @@ impl ClusterState {
             tunnels: TunnelMonitor::default(),
             published: None,
             releases: PendingReleases::default(),
+            vacated: VacatedAddresses::default(),
             warnings: WarnOnce::default(),
             should_retry_rejected: true,
             networks_changed: false,
@@ -169,6 +172,7 @@ impl ClusterHooks for ClusterState {
         }
         if self.published.is_some() {
             self.probes.on_changes(changes, started);
+            self.vacated.on_changes(changes);
         }
     }
 

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use base::clock::since_epoch;
 use base::host_listeners;
-use config::{Config, ObjectValidator, Routings};
+use config::{ConfigFile, ObjectValidator};
 use model::store::Edit;
 use model::{Change, Desired, DrainRecord, Origin, Plan, Skipped, Stored, ipam};
 use switch::SwitchError;
-use switch::plane::site;
+use switch::plane::device_location;
 
 use super::{ClusterHooks, LocalState};
 use crate::Error;
@@ -33,8 +33,7 @@ impl LocalState {
     pub(super) fn plan_all<'o>(
         &self,
         cluster: &impl ClusterHooks,
-        config: &Config,
-        routings: &Routings,
+        file: &ConfigFile,
         objects: impl Iterator<Item = &'o Stored>,
     ) -> Result<FullPlan, Error> {
         let is_skipped = |object: &Stored| {
@@ -43,7 +42,7 @@ impl LocalState {
                 |entry| matches!(entry, Skipped::Unplaced { object: old, .. } if old == object),
             )
         };
-        self.plan_or_skip(cluster, config, routings, objects.cloned().collect(), is_skipped)
+        self.plan_or_skip(cluster, file, objects.cloned().collect(), is_skipped)
     }
 
     /// Plans a configuration file together with `objects`. If an object cannot get its resources, it is skipped when `may_skip` allows
@@ -51,16 +50,16 @@ impl LocalState {
     pub(super) fn plan_or_skip(
         &self,
         cluster: &impl ClusterHooks,
-        config: &Config,
-        routings: &Routings,
+        file: &ConfigFile,
         mut objects: Vec<Stored>,
         may_skip: impl Fn(&Stored) -> bool,
     ) -> Result<FullPlan, Error> {
-        let config = &*self.with_underlay(config);
+        let file = &*self.with_underlay(file);
         let mut unplaced_objects = Vec::new();
         loop {
-            let (mut desired, mut skipped) = Desired::new(config, &objects);
-            let errors = match self.plan(cluster, config, routings, &mut desired, &mut skipped) {
+            let (mut desired, mut skipped) =
+                Desired::of_file(file, &objects, &self.guest_states, None);
+            let errors = match self.plan(cluster, file, &mut desired, &mut skipped) {
                 Ok(plan) => {
                     skipped.append(&mut unplaced_objects);
                     return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
@@ -90,10 +89,10 @@ impl LocalState {
         cluster: &impl ClusterHooks,
         objects: &[Stored],
     ) -> Option<FullPlan> {
-        let config = &*self.with_underlay(&self.config);
-        let routings = &self.routings;
-        let (mut desired, mut skipped) = Desired::keeping_remotes(&self.validator, config, objects);
-        let plan = self.plan(cluster, config, routings, &mut desired, &mut skipped).ok()?;
+        let file = &*self.with_underlay(&self.file);
+        let (mut desired, mut skipped) =
+            Desired::of_file(file, objects, &self.guest_states, Some(&self.validator));
+        let plan = self.plan(cluster, file, &mut desired, &mut skipped).ok()?;
         let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_for_good);
         (is_complete && !self.switch.inventory.affects_remotes(&plan)).then(|| FullPlan {
             plan,
@@ -106,14 +105,12 @@ impl LocalState {
     fn plan(
         &self,
         cluster: &impl ClusterHooks,
-        config: &Config,
-        routings: &Routings,
+        file: &ConfigFile,
         desired: &mut Desired,
         skipped: &mut Vec<Skipped>,
     ) -> Result<Plan, SwitchError> {
         desired.number(&cluster.assigned_vnis());
-        desired.route(routings);
-        desired.lead_out(&config.outside, skipped);
+        desired.lead_out(&file.config.outside, skipped);
         let plan = self.switch.plan(desired)?;
         if !allocates_used_port(&plan) {
             return Ok(plan);
@@ -131,10 +128,15 @@ impl LocalState {
         edits: &[Edit],
     ) -> Result<(), Error> {
         let (started, mut added, mut removed) = (Instant::now(), Vec::new(), Vec::new());
+        let instance = self.switch.instance();
         for change in &plan.changes {
             match change {
-                Change::EndpointAdded(e) => added.extend(site(self.switch.instance(), e)),
-                Change::EndpointRemoved(e) => removed.extend(site(self.switch.instance(), e)),
+                Change::EndpointAdded(e) => {
+                    added.extend(device_location(instance, plan.next.model(), e))
+                }
+                Change::EndpointRemoved(e) => {
+                    removed.extend(device_location(instance, self.model(), e))
+                }
                 _ => {}
             }
         }
@@ -170,6 +172,10 @@ impl LocalState {
             plan.changes.iter().any(|change| !is_remote_change(change) || change.is_of_service());
         let removes_network =
             plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
+        let removes_endpoint = plan
+            .changes
+            .iter()
+            .any(|change| matches!(change, Change::EndpointRemoved(_) | Change::RemoteRemoved(_)));
         cluster.on_changes(&plan.changes, started);
         // Publish the records first, so that they replicate while the device is created: other hosts drop a new endpoint's packets until
         // they have its record.
@@ -187,6 +193,9 @@ impl LocalState {
         }
         if removes_network {
             self.prune_records();
+        }
+        if removes_endpoint {
+            self.forget_removed_guests();
         }
         if affects_keys {
             self.update_key_peers();

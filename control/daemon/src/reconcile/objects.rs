@@ -92,7 +92,7 @@ impl LocalState {
         edits: &[Edit],
     ) -> Result<(), Error> {
         let FullPlan { plan, validator, skipped } =
-            self.plan_all(cluster, &self.config, &self.routings, objects.values())?;
+            self.plan_all(cluster, &self.file, objects.values())?;
         self.commit(cluster, plan, edits)?;
         (self.objects, self.validator, self.skipped_objects) = (objects, validator, skipped);
         Ok(())
@@ -124,7 +124,9 @@ impl LocalState {
     ) -> Result<FullPlan, Error> {
         let is_other = |(id, _): &(&(Kind, String), _)| (id.0, &*id.1) != (kind, key);
         // The new object comes last, so that it loses any conflict.
-        if kind != Kind::Remote {
+        if kind != Kind::Remote
+            && !self.object(kind, key).into_iter().chain(new).any(kind::is_guest)
+        {
             let before_remotes = self.objects.iter().take_while(|(id, _)| id.0 < Kind::Remote);
             let objects = before_remotes.chain(self.objects.from(&(Kind::Service, String::new())));
             let objects = objects.filter(is_other).map(|(_, object)| object).chain(new).cloned();
@@ -133,7 +135,7 @@ impl LocalState {
             }
         }
         let objects = self.objects.iter().filter(is_other).map(|(_, object)| object).chain(new);
-        let full = self.plan_all(cluster, &self.config, &self.routings, objects)?;
+        let full = self.plan_all(cluster, &self.file, objects)?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }
 

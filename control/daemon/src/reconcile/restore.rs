@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use base::clock::since_epoch;
 use base::join_errors;
-use config::{Config, OUTSIDE, ObjectValidator, Routings};
+use config::{ConfigFile, OUTSIDE, ObjectValidator};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
 use model::store::{State, Store};
 use model::{IdTable, Inventory, ListenerKey, Model, Origin, PlanError, Stored};
 use switch::Switch;
-use switch::plane::{remove_forgotten, site};
+use switch::plane::{device_location, remove_forgotten};
 
 use super::apply::FullPlan;
 use super::records::PluginData;
@@ -24,8 +24,7 @@ use crate::{Error, Kind, kind};
 impl LocalState {
     /// Creates the state from the stored objects. Nothing is applied to the switch until [`restore`](Self::restore).
     pub(crate) fn new(
-        config: Config,
-        routings: Routings,
+        file: ConfigFile,
         store: Store,
         stored: &mut State,
         switch: Switch,
@@ -35,10 +34,10 @@ impl LocalState {
         let with_key =
             |object: Stored| ((Kind::of_object(&object), object.name().to_owned()), object);
         Ok(Self {
-            host: config.host.clone(),
-            swarm_addresses: SwarmAddresses::load(&config.host),
-            config,
-            routings,
+            host: file.config.host.clone(),
+            swarm_addresses: SwarmAddresses::load(&file.config.host),
+            guest_states: super::guest_states::load(&file.config.host.state),
+            file,
             store,
             objects: stored.objects.drain(..).map(with_key).collect(),
             validator: ObjectValidator::default(),
@@ -77,7 +76,7 @@ impl LocalState {
             };
             cluster.assign_address_blocks(&mut self.switch.inventory);
             let objects = self.objects.values().cloned().collect();
-            match self.plan_or_skip(cluster, &self.config, &self.routings, objects, |_| true) {
+            match self.plan_or_skip(cluster, &self.file, objects, |_| true) {
                 Err(Error::Plan(errors)) => {
                     let old_counts = (leases.len(), published.len());
                     leases.retain(|lease| !errors.iter().any(|e| is_lease_conflict(e, lease)));
@@ -104,7 +103,7 @@ impl LocalState {
         self.log_skipped_objects();
         plan.next.forget_owners();
         // Keys are negotiated while the devices are opened.
-        self.keys.update(&self.config, plan.next.model(), &self.switch.manual);
+        self.keys.update(&self.file.config, plan.next.model(), &self.switch.manual);
         if self.had_only_shared_link() {
             self.switch.host_network.inherit_networks(plan.next.model());
         }
@@ -167,7 +166,10 @@ impl LocalState {
     /// Removes the devices of endpoints that were removed while heddle was down, or just before a
     /// crash.
     fn remove_stale_devices(&mut self, model: &Model) {
-        let used_devices = model.endpoints.values().filter_map(|e| site(self.switch.instance(), e));
+        let used_devices = model
+            .endpoints
+            .values()
+            .filter_map(|e| device_location(self.switch.instance(), model, e));
         let used_devices: HashSet<DeviceLocation> = used_devices.collect();
         for device in self.stored_devices.difference(&used_devices) {
             if self.is_shared_link(device) {

@@ -19,9 +19,27 @@ pub fn obsolete_warnings(model: &Model) -> Vec<String> {
     warnings.map(str::to_owned).collect()
 }
 
-/// One warning for each unresolved reference in an access rule, a mirror or a service of this host.
+/// The name of each network with an ACL and a named bridge, and a warning that the kernel forwards between the bridge's devices.
+pub fn bridge_acl_warnings(model: &Model) -> impl Iterator<Item = (&str, String)> {
+    let with_acl = model.networks.values().filter(|network| network.spec.acl.is_some());
+    with_acl.filter_map(|network| {
+        let (name, bridge) = (&*network.spec.name, network.spec.bridge()?);
+        let warning = format!(
+            "the acl of network {name} applies only to its endpoints: devices that are added to the bridge {bridge} reach each \
+             other and the host without it"
+        );
+        Some((name, warning))
+    })
+}
+
+/// One warning for each unresolved reference in an access rule, a mirror, a service or a network's `peers`.
 pub fn unresolved_references(model: &Model) -> Vec<String> {
     let mut warnings = Vec::new();
+    for (network, keys) in model.routings.iter() {
+        for peer in keys.peers().iter().filter(|peer| !model.peers.contains_key(*peer)) {
+            warnings.push(format!("no peer is named `{peer}`: it is not in network {network} yet"));
+        }
+    }
     let networks =
         model.networks.values().map(|object| (object.id, &object.spec.name, &object.spec.acl));
     let endpoints = model
@@ -35,6 +53,10 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
         let port = &mirror.port;
         warnings.push(match model.endpoints.get(port) {
+            None if model.port(port).is_some() => format!(
+                "`{port}` is a parent, an underlay or a peer, so it receives no mirrored packets of {name}: \
+                 mirror to a port of kind `device`"
+            ),
             None => format!("no port is named `{port}`: {name} is not mirrored yet"),
             Some(destination) if destination.spec.mirror.is_none() => continue,
             _ => {

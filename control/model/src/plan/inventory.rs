@@ -148,10 +148,12 @@ impl Inventory {
         planner.assign_vnis(desired);
         planner.plan_networks(desired);
         planner.exclude_remote_addresses(desired);
+        planner.exclude_standby_addresses(desired);
         planner.plan_leases(desired);
         planner.reject_remote_conflicts(desired);
         planner.plan_peers(desired);
         planner.plan_endpoints(desired);
+        planner.plan_guests(desired);
         planner
             .allocate_published_ports(&Vec::from_iter(desired.services()), &desired.occupied_ports);
         planner.plan_services(desired);

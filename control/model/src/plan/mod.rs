@@ -5,6 +5,7 @@
 //! `leases`, `service` and `published` as its stages. `step` runs those stages for one object.
 
 pub(crate) mod error;
+mod guests;
 mod handoff;
 pub(crate) mod inventory;
 mod leases;

@@ -40,9 +40,13 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn peer_segments(&self, peer: PortId) -> BTreeSet<SegmentId> {
+    /// The networks in which a peer has remotes, and those whose key `peers` names it.
+    pub(crate) fn peer_segments(&self, peer: PortId, name: &String) -> BTreeSet<SegmentId> {
         let entries = self.remote_counts.from(&(peer, SegmentId::NONE)).map(|(key, _)| *key);
-        entries.take_while(|(id, _)| *id == peer).map(|(_, segment)| segment).collect()
+        let with_remotes = entries.take_while(|(id, _)| *id == peer).map(|(_, segment)| segment);
+        let listed = self.model.routings.iter().filter(|(_, keys)| keys.peers().contains(name));
+        let listed = listed.filter_map(|(network, _)| self.model.networks.get(network));
+        with_remotes.chain(listed.map(|network| network.id)).collect()
     }
 }
 
@@ -176,7 +180,7 @@ impl Planner<'_> {
                 let addresses = remote.addresses.iter().map(|address| address.ip);
                 remote_ips.entry(&remote.network).or_default().extend(addresses);
             }
-            for network in desired.networks().filter(|network| network.overlay.is_some()) {
+            for network in desired.networks() {
                 let addresses = remote_ips.remove(&*network.name).unwrap_or_default();
                 ipam.set_elsewhere(&network.name, addresses);
             }
@@ -217,7 +221,7 @@ impl Planner<'_> {
         }
         for (origin, spec) in &desired.peers {
             let Some(&id) = peer_ids.get(&*spec.name) else { continue };
-            let segments = self.next.peer_segments(id);
+            let segments = self.next.peer_segments(id, &spec.name);
             let generation = self.next.ids.generation(id);
             let peer = Peer { id, generation, origin: *origin, spec: spec.clone(), segments };
             self.next.model.peers.insert(spec.name.clone(), Arc::new(peer));

@@ -142,7 +142,8 @@ impl<'a> Planner<'a> {
             desired.ports.iter().partition(|(_, port)| port.mac.is_some());
         self.reject_macs_in_use(&with_mac, &without_mac);
         for (origin, port) in with_mac.into_iter().chain(without_mac) {
-            self.plan_endpoint(*origin, port, &mut used_macs);
+            let is_guest = desired.guests.contains_key(&port.name);
+            self.plan_endpoint(*origin, port, is_guest, &mut used_macs);
         }
         for (endpoint, selectors) in &desired.selectors {
             self.next.model.selector_index.set(endpoint, selectors.clone());
@@ -182,6 +183,7 @@ impl<'a> Planner<'a> {
         &mut self,
         origin: Origin,
         port: &config::Port,
+        is_guest: bool,
         used_macs: &mut HashSet<(PortId, MacAddr)>,
     ) {
         let Some(network) = self.next.model.networks.get(&port.network).cloned() else { return };
@@ -207,7 +209,9 @@ impl<'a> Planner<'a> {
         let old = self.old.endpoints.get(&port.name);
         let keeps_port = |old: &&Arc<Endpoint>| {
             let is_same_network = segment != SegmentId::NONE || old.spec.network == port.network;
-            old.segment == segment && is_same_network && old.spec.device.is_as_good_as(&port.device)
+            let is_same_device = old.spec.device.is_as_good_as(&port.device)
+                && self.old.guest(&port.name).is_some() == is_guest;
+            old.segment == segment && is_same_network && is_same_device
         };
         let old_id = old.filter(keeps_port).map(|old| old.id);
         let owner = Owner::Endpoint(&port.name);

@@ -131,7 +131,7 @@ impl Planner<'_> {
         let next = &mut self.next;
         let id = next.ids.allocate_port().ok()?;
         let generation = next.ids.generation(id);
-        let (origin, segments) = (Origin::Api, next.peer_segments(id));
+        let (origin, segments) = (Origin::Api, next.peer_segments(id, &spec.name));
         let peer = Arc::new(Peer { id, generation, origin, spec: spec.clone(), segments });
         next.model.peers.insert(spec.name.clone(), Arc::clone(&peer));
         self.plan.changes.push(Change::PeerAdded(peer));
@@ -175,7 +175,9 @@ impl Planner<'_> {
         let network = self.old.networks.get(&spec.network)?;
         let remote = model.remotes.remove(&(network.id, spec.station(&network.spec)))?;
         model.whereabouts.remove_remote(&remote);
-        for address in &remote.addresses {
+        // A guest that is prepared on this host keeps its addresses.
+        let is_prepared = model.guest_with_mac(&spec.network, remote.mac).is_some();
+        for address in remote.addresses.iter().filter(|_| !is_prepared) {
             ipam.move_elsewhere(&spec.network, address.addr(), false);
         }
         Some(remote)
@@ -212,7 +214,7 @@ impl Planner<'_> {
         let peer_names = removed.into_iter().chain(added).map(|remote| &remote.spec.peer);
         for name in BTreeSet::from_iter(peer_names) {
             let Some(peer) = self.old.peers.get(name) else { continue };
-            let segments = self.next.peer_segments(peer.id);
+            let segments = self.next.peer_segments(peer.id, name);
             self.change_peer(peer, Peer { segments, ..(**peer).clone() });
         }
     }

@@ -1,4 +1,4 @@
-//! Passes IGMP and MLD messages and peers' convergence probes from the host stack's thread to the control thread. Also queues the frames
+//! Passes IGMP and MLD messages, guests' frames and peers' convergence probes from the host stack's thread to the control thread. Also queues the frames
 //! that the control thread sends.
 
 use std::collections::VecDeque;
@@ -12,11 +12,13 @@ use dataplane::memory::Packet;
 use dataplane::wire::checksum;
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::membership::{self, ReceivedMessage};
+use pipelines::bridge::lan::NOTICE_GROUP;
 use pipelines::drops;
 use rtrb::{Consumer, Producer, RingBuffer};
 use tokio::sync::Notify;
 
 use super::phy::StackOutput;
+use crate::guest;
 use crate::snooping::Outgoing;
 
 const RING_CAPACITY: usize = 1024;
@@ -52,6 +54,7 @@ pub struct ProbeEvent {
 pub(super) struct ControlEventSenders {
     pub(super) memberships: EventSender<MembershipEvent>,
     pub(super) probes: EventSender<ProbeEvent>,
+    pub(super) guests: EventSender<guest::Event>,
 }
 
 /// The host thread's end of a ring that carries events of type `T` to the control thread.
@@ -96,7 +99,11 @@ pub(super) fn complete_checksum(packet: &mut Packet) -> Result<(), Reason> {
 
 impl ControlEventSenders {
     /// Parses a message and queues it. Fails if it is malformed or the ring is full.
-    pub(super) fn receive(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
+    pub(super) fn receive(&mut self, punted: &mut Punted) -> Result<(), Reason> {
+        if punted.packet.data().starts_with(&NOTICE_GROUP.0) {
+            return self.receive_for_port(punted);
+        }
+        let Punted { from, packet } = punted;
         let (host, from) = (packet.in_port, *from);
         if let Some(greeting) = Greeting::of(packet.data()) {
             return self.probes.send(ProbeEvent { host, from, greeting, came: Instant::now() });
@@ -104,6 +111,18 @@ impl ControlEventSenders {
         complete_checksum(packet)?;
         let message = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
         self.memberships.send(MembershipEvent { host, from, heard: message })
+    }
+
+    /// Like [`Self::receive`], for a notice or a frame that concerns a guest.
+    pub(super) fn receive_for_port(
+        &mut self,
+        Punted { from, packet }: &mut Punted,
+    ) -> Result<(), Reason> {
+        if !packet.offload.is_super() {
+            complete_checksum(packet)?;
+        }
+        let event = guest::Event::parse(packet.in_port, *from, packet.data());
+        self.guests.send(event.ok_or(drops::RUNT)?)
     }
 }
 

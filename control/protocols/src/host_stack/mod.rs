@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | punt rings, one per worker | that worker | the host thread |
 //! | the return ring to worker 0 | the host thread | worker 0 |
-//! | IGMP and MLD messages ([`crate::snooping`]), convergence probes | the host thread | control |
+//! | IGMP and MLD messages ([`crate::snooping`]), convergence probes, frames of [guests](crate::guest) | the host thread | control |
 //! | [`Counters`] of a network | the host thread | control |
 //!
 //! No worker waits for this thread: a full punt ring is a counted drop, and forwarding continues
@@ -172,6 +172,7 @@ pub struct Host {
     counters: BTreeMap<PortId, Arc<Counters>>,
     memberships: EventReceiver<MembershipEvent>,
     probes: EventReceiver<ProbeEvent>,
+    guests: EventReceiver<crate::guest::Event>,
     /// The channel that resumes the thread; `Some` only while the thread is paused.
     resume_sender: RefCell<Option<Sender<Reclaim>>>,
 }
@@ -193,7 +194,12 @@ impl Host {
         output.has_random_seeds = true;
         let (membership_sender, memberships) = event_channel();
         let (probe_sender, probes) = event_channel();
-        let senders = ControlEventSenders { memberships: membership_sender, probes: probe_sender };
+        let (guest_sender, guests) = event_channel();
+        let senders = ControlEventSenders {
+            memberships: membership_sender,
+            probes: probe_sender,
+            guests: guest_sender,
+        };
         (output.dns_channel, output.event_senders) = (dns_channel, Some(senders));
         let mut stack = Stack::new(output, punt_rings, receiver);
         let thread_waker = Arc::clone(&waker);
@@ -203,7 +209,7 @@ impl Host {
         })?;
         let (counters, resume_sender) = Default::default();
         let thread = Some(thread);
-        Ok(Self { commands, waker, thread, counters, memberships, probes, resume_sender })
+        Ok(Self { commands, waker, thread, counters, memberships, probes, guests, resume_sender })
     }
 
     /// Adds the network with this host stack port, or updates its configuration.
@@ -246,6 +252,16 @@ impl Host {
     /// Notified when a reachability probe or its reply arrives from a peer; [`Host::greeted`] returns them.
     pub fn greetings(&self) -> Arc<Notify> {
         Arc::clone(&self.probes.notify)
+    }
+
+    /// The frames of guests and the notices of hosts that have arrived since the last call.
+    pub fn take_guest_events(&mut self) -> Vec<crate::guest::Event> {
+        (0..self.guests.ring.slots()).filter_map(|_| self.guests.ring.pop().ok()).collect()
+    }
+
+    /// Notified when [`Host::take_guest_events`] has something to return.
+    pub fn guest_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.guests.notify)
     }
 
     /// Queues frames for sending. Those that do not fit into the outbox are dropped.

@@ -156,6 +156,9 @@ impl Stack {
             let Ok(mut punted) = self.punt_rings[index].pop() else { break };
             if let Some(network) = self.networks.get_mut(&punted.packet.in_port) {
                 network.receive(&mut punted, &mut self.output, now);
+            } else if let Some(senders) = &mut self.output.event_senders {
+                // The sender's port has counted the frame as punted, and these protocols repeat their messages.
+                _ = senders.receive_for_port(&mut punted);
             }
             self.output.pool.give(punted.packet.into_frame());
         }

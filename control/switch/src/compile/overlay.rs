@@ -16,7 +16,7 @@ use pipelines::tables::host::alias;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::sa::Inbound;
-use pipelines::tables::{Bars, Port, Role, Tables, tunnels};
+use pipelines::tables::{Bars, Features, Port, Role, Tables, tunnels};
 
 use super::set_port;
 use crate::adjacency::PeerPaths;
@@ -99,15 +99,24 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         clear_mtu: inner_mtu(underlay, path_mtu, false).filter(|_| is_encrypted),
     };
     let mtu = inner_mtu(underlay, path_mtu, is_encrypted)?.bytes();
+    let with_endpoints =
+        model.networks.values().filter(|network| peer.segments.contains(&network.id));
+    let is_member = paths.cluster_peers.contains(&peer.spec.name);
     Some(Port {
         role: Role::Tunnel(Arc::new(tunnel)),
         generation: peer.generation,
         mtu: Mtu::new(mtu.checked_sub(tunnel_header_bytes)?)?,
-        bars: Bars::PEER,
+        bars: Bars::PEER.with(Features::TUNNEL_LEARNING, is_member),
+        mac_limit: with_endpoints.map(|network| mac_limit(network)).fold(0, u32::saturating_add),
         storm: Some(Arc::new(RateLimiter::new(MAX_BUM_RATE))),
         messages: message_limit,
         ..Port::default()
     })
+}
+
+/// What a network adds to the number of MAC addresses that are learned from each of its peers.
+pub(super) fn mac_limit(network: &Network) -> u32 {
+    if network.spec.anti_spoof { 0 } else { network.spec.mac_limit }
 }
 
 /// The overlay MTU towards a peer, limited by the underlay device and by the discovered path MTU.

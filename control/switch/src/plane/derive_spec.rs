@@ -16,6 +16,7 @@ use netdev::xdp::{self, MAX_MACS};
 use super::device::DeviceConfig;
 use super::engine_device::EngineDevice;
 use super::frame_match::{MacSet, Tunnels};
+use super::guest_device::{GuestDevice, HOST_NETNS, Opener};
 use super::host_device::{HostDevice, RequiredMtu};
 use super::port_spec::PortSpec;
 use super::reserved::PublishedPort;
@@ -33,6 +34,36 @@ pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
     Some(DeviceLocation { netns: netns_path(netns), name: name.clone(), alias })
 }
 
+/// The location of an endpoint's device, if heddle creates it for a container or a guest.
+pub fn device_location(
+    instance: &str,
+    model: &Model,
+    endpoint: &Endpoint,
+) -> Option<DeviceLocation> {
+    let Some(guest) = model.guest(&endpoint.spec.name) else { return site(instance, endpoint) };
+    let (name, alias) = (guest.spec.tap().to_owned(), device_alias(instance, endpoint));
+    Some(DeviceLocation { netns: HOST_NETNS.into(), name, alias })
+}
+
+/// The device of any endpoint of `model`; `None` if its network is missing.
+pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Option<PortSpec> {
+    let network = model.networks.get(&endpoint.spec.network)?;
+    let Some(guest) = model.guest(&endpoint.spec.name).map(|guest| &guest.spec) else {
+        return Some(endpoint_spec(instance, endpoint, network));
+    };
+    let (mac, addresses, gateways, source_routes) = Default::default();
+    let config = device_config(instance, guest.tap(), endpoint, network);
+    Some(PortSpec::Guest(GuestDevice {
+        config: DeviceConfig { mac, addresses, gateways, source_routes, ..config },
+        opener: Opener {
+            user: guest.user.clone(),
+            group: guest.group.clone(),
+            is_multi_queue: guest.queues > 1,
+        },
+    }))
+}
+
+/// The device of an endpoint that is no guest's.
 pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Network) -> PortSpec {
     let config_for = |name: &str| device_config(instance, name, endpoint, network);
     match &endpoint.spec.device {
@@ -66,15 +97,16 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
         network.spec.parent.as_ref().is_some_and(|parent| parent.device == name)
     };
     let has_veths = (model.networks.values().filter(uses_parent)).any(|network| {
-        model.endpoints_of(&network.spec.name).any(|endpoint| can_offload(endpoint))
+        model.endpoints_of(&network.spec.name).any(|endpoint| can_offload(model, endpoint))
     });
     PortSpec::Host(HostDevice::Parent { name, io: uplink.io, macs, mtu: uplink.mtu, has_veths })
 }
 
-/// Whether an endpoint's flows can be offloaded. That needs a veth served by packet sockets, since only those get a tc program.
-pub(crate) fn can_offload(endpoint: &Endpoint) -> bool {
+/// Whether an endpoint's flows can be offloaded. Only a guest's TAP and a veth with packet sockets get a tc program.
+pub(crate) fn can_offload(model: &Model, endpoint: &Endpoint) -> bool {
     use config::Device::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
+        || model.guest(&endpoint.spec.name).is_some()
 }
 
 /// `xdp_ports` are the published ports that XDP redirects for direct server return.

@@ -85,7 +85,7 @@ pub enum DeviceError {
 
 /// The transmit queue length. The kernel's default of 1,000 drops GSO packets when eight TCP
 /// streams burst.
-const TX_QUEUE_LEN: u32 = 4096;
+pub(super) const TX_QUEUE_LEN: u32 = 4096;
 
 /// How long to wait for the kernel to act on a carrier change. It takes a millisecond, unless the
 /// machine is very busy or the device was set down externally.

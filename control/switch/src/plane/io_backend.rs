@@ -53,6 +53,8 @@ pub(super) struct OpenRequest<'a> {
     pub frame_match: FrameMatch<'a>,
     /// Whether heddle created the device.
     pub is_own_device: bool,
+    /// Whether it is a guest's TAP.
+    pub is_guest: bool,
 }
 
 impl<'a> OpenRequest<'a> {
@@ -66,7 +68,16 @@ impl<'a> OpenRequest<'a> {
     ) -> Self {
         let (resources, workers) = (&plane.resources, plane.workers());
         let is_own_device = spec.host_device().is_none();
-        Self { resources, netns, link, port, workers, frame_match, is_own_device }
+        Self {
+            resources,
+            netns,
+            link,
+            port,
+            workers,
+            frame_match,
+            is_own_device,
+            is_guest: spec.is_guest(),
+        }
     }
 
     /// How many workers receive from the device, if it has packet or UDP sockets. heddle's veths have a single socket: there may be hundreds,
@@ -243,9 +254,9 @@ fn packet_sockets(
     frames: Frames,
     sockets: usize,
 ) -> Result<Vec<Socket>, IoBackendError> {
-    // A veth has no MAC filter, so it needs no promiscuous mode.
-    let needs_promiscuous =
-        frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
+    // A veth and a guest's TAP have no MAC filter, so they need no promiscuous mode.
+    let has_filter = !request.is_guest && request.link.kind.as_deref() != Some("veth");
+    let needs_promiscuous = frames != Frames::Nothing && has_filter;
     let membership = if needs_promiscuous { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
     let is_receiver = matches!(frames, Frames::All | Frames::ForOthers);
@@ -258,11 +269,12 @@ fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {
 }
 
 /// The BPF socket filter that keeps offloaded packets from also reaching the workers. The offload programs are loaded on demand only for a
-/// veth that heddle created.
+/// device that heddle created.
 fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
     let programs = request.resources.offload();
     match request.frame_match {
         FrameMatch::Macs { .. } => programs.loaded()?.parent_filter().ok(),
+        _ if request.is_guest => programs.load()?.guest_filter().ok(),
         _ => request.is_own_device.then(|| programs.load()?.socket_filter().ok())?,
     }
 }

@@ -46,7 +46,7 @@ impl MacTable {
     }
 
     /// Makes the next sweep remove the addresses learned on a port.
-    pub(super) fn schedule_flush(&self, port: PortId) {
+    pub(crate) fn schedule_flush(&self, port: PortId) {
         self.ports_to_flush.borrow_mut().insert(port);
     }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use dataplane::engine;
-use dataplane::ids::SegmentId;
 use dataplane::pipeline::Egress;
 use dataplane::worker::WorkerError;
 use model::{Endpoint, Model};
@@ -39,8 +38,7 @@ fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget
     let spec = endpoint.spec.mirror.clone()?;
     let destination = model.endpoints.get(&spec.port)?;
     let egress = Egress { port: destination.id, segment: destination.segment };
-    let is_usable = destination.spec.mirror.is_none() && egress.segment != SegmentId::NONE;
-    is_usable.then_some(MirrorTarget { egress, spec })
+    destination.spec.mirror.is_none().then_some(MirrorTarget { egress, spec })
 }
 
 pub(super) fn install_mirror(plane: &Plane, port: &Port) -> Result<(), WorkerError> {

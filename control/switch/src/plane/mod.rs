@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `start`, `workers`, `attach_batch`, `packets`, `mac_table` | memory and threads |
 //! | `ports`, `port`, `port_error`, `port_spec`, `derive_spec`, `mirror` | the ports with a device, and the desired state of each |
-//! | `tap`, `veth`, `engine_device`, `host_device` | one type for each kind of device |
+//! | `tap`, `veth`, `engine_device`, `guest_device`, `host_device` | one type for each kind of device |
 //! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
 //! | `virtual_ports` | gateways and tunnels |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
@@ -35,6 +35,7 @@ mod error;
 mod fences;
 mod fill;
 mod frame_match;
+mod guest_device;
 mod handoff;
 mod host_device;
 mod hot_restart;
@@ -82,8 +83,8 @@ use protocols::dns::DnsServer;
 use protocols::host_stack::Host;
 
 pub use conntrack_tables::conntrack_tables;
-pub use derive_spec::site;
 pub(crate) use derive_spec::{can_offload, netns_path};
+pub use derive_spec::{device_location, site};
 pub use device::DeviceError;
 pub use engine_device::remove_forgotten;
 pub use error::PlaneError;

@@ -172,6 +172,11 @@ impl Port {
         (!matches!(self.device, Device::Waiting { .. })).then_some(self.open_count)
     }
 
+    /// Whether the port has sockets on a device with carrier. A guest's TAP has that while a hypervisor has it open.
+    pub fn has_carrier(&self) -> bool {
+        matches!(&self.device, Device::Driven { link, .. } if link.carrier)
+    }
+
     /// Why the port is closed, if it is.
     pub fn reason(&self) -> Option<&str> {
         if let Device::Waiting { reason, .. } = &self.device { Some(reason) } else { None }

@@ -43,6 +43,12 @@ pub(super) enum PortError {
     NoDevice { name: String, netns: Option<PathBuf> },
     #[error("the host has no default route, and [underlay] names no device")]
     NoUnderlayDevice,
+    #[error(
+        "this host has no local {kind} `{name}`; give that of a directory service by its numeric ID"
+    )]
+    NoAccount { kind: &'static str, name: String },
+    #[error("cannot keep the guest's frames from the host's stack: {0}")]
+    Isolation(#[from] netdev::isolate::Error),
 }
 
 impl PortError {

@@ -14,6 +14,7 @@ use netdev::netns::{self, Identity, Netns};
 use super::device::DeviceError;
 use super::engine_device::EngineDevice;
 use super::frame_match::{FrameMatch, Tunnels};
+use super::guest_device::GuestDevice;
 use super::host_device::HostDevice;
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -30,6 +31,7 @@ pub(super) enum PortSpec {
     Tap(TapDevice),
     Veth(VethDevice),
     Engine(EngineDevice),
+    Guest(GuestDevice),
     Host(HostDevice),
     Memory,
 }
@@ -86,6 +88,10 @@ impl PortSpec {
         if let Self::Host(device) = self { Some(device) } else { None }
     }
 
+    pub(super) fn is_guest(&self) -> bool {
+        matches!(self, Self::Guest(_))
+    }
+
     /// The local tunnel endpoint, if the port is the underlay.
     pub(super) fn tunnels(&self) -> Option<&Tunnels> {
         let Self::Host(HostDevice::Underlay { tunnels, .. }) = self else { return None };
@@ -94,7 +100,11 @@ impl PortSpec {
 
     /// Whether a device that was opened with this spec must be reopened for `next`.
     pub(super) fn needs_reopening(&self, next: &Self) -> bool {
-        matches!((self, next), (Self::Host(old), Self::Host(new)) if old.needs_reopening(new))
+        match (self, next) {
+            (Self::Host(old), Self::Host(new)) => old.needs_reopening(new),
+            (Self::Guest(old), Self::Guest(new)) => old.opener != new.opener,
+            _ => false,
+        }
     }
 }
 
@@ -106,6 +116,7 @@ impl Deref for PortSpec {
             Self::Tap(device) => device,
             Self::Veth(device) => device,
             Self::Engine(device) => device,
+            Self::Guest(device) => device,
             Self::Host(device) => device,
             Self::Memory => &MemoryDevice,
         }
@@ -126,6 +137,7 @@ impl fmt::Debug for PortSpec {
             Self::Engine(EngineDevice { target_netns, config, veth_io }) => {
                 f.debug_tuple("Handover").field(target_netns).field(config).field(veth_io).finish()
             }
+            Self::Guest(device) => device.fmt(f),
             Self::Host(device) => device.fmt(f),
             Self::Memory => f.write_str("Memory"),
         }

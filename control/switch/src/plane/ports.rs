@@ -11,7 +11,7 @@ use model::{Endpoint, Model, Network, Underlay, Uplink};
 use netdev::netlink::monitor::LinkEvents;
 
 use super::attach_batch::attach_all;
-use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
+use super::derive_spec::{endpoint_spec, parent_spec, spec_in, underlay_spec};
 use super::io_backend::IoBackend;
 use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
@@ -52,9 +52,24 @@ impl Ports {
         network: &Network,
     ) -> Result<(), WorkerError> {
         let spec = endpoint_spec(instance, endpoint, network);
-        let location = spec.location();
-        self.orphan_devices.retain(|orphan| Some(orphan) != location.as_ref());
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
+    }
+
+    /// Adds the port of an endpoint of `model` as [`Ports::attach`] does, or updates it as [`Ports::change`] does. It may be a guest's.
+    pub(crate) fn put_endpoint(
+        &mut self,
+        plane: &Plane,
+        instance: &str,
+        model: &Model,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<(), WorkerError> {
+        let Some(spec) = spec_in(instance, model, endpoint) else { return Ok(()) };
+        let owner = Owner::Endpoint(Arc::clone(endpoint));
+        if self.ports.contains_key(&endpoint.id) {
+            self.update(plane, owner, spec)
+        } else {
+            self.add(plane, owner, spec)
+        }
     }
 
     /// Makes [`Ports::attach`] leave the queues that it adopts from the descriptor store to [`Ports::finish_batch`].
@@ -118,6 +133,8 @@ impl Ports {
     }
 
     fn add(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
+        let location = spec.location();
+        self.orphan_devices.retain(|orphan| Some(orphan) != location.as_ref());
         let id = owner.id();
         let mut port = Port::new(plane, owner, spec);
         port.open(plane)?;

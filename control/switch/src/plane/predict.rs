@@ -3,7 +3,7 @@
 use model::Model;
 use netdev::netlink::Netlink;
 
-use super::derive_spec::{endpoint_spec, parent_spec, underlay_spec};
+use super::derive_spec::{parent_spec, spec_in, underlay_spec};
 use super::host_device::HostDevice;
 use super::io_backend;
 use super::port_spec::PortSpec;
@@ -28,9 +28,10 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
     let ports = listeners.filter_map(|port| Some((port.protocol, port.published?.port?))).collect();
     let underlay =
         model.underlay.iter().map(|underlay| ("underlay", underlay_spec(underlay, model, &ports)));
-    let parents = model.uplinks.values().map(|uplink| ("uplink", parent_spec(uplink, model)));
+    let parents = model.uplinks.values().filter(|uplink| uplink.has_device());
+    let parents = parents.map(|uplink| ("uplink", parent_spec(uplink, model)));
     let devices = model.endpoints.values().filter_map(|endpoint| {
-        let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
+        let spec = spec_in("", model, endpoint)?;
         matches!(spec, PortSpec::Host(HostDevice::Existing { netns: None, .. }))
             .then_some(("device", spec))
     });

@@ -75,6 +75,16 @@ impl Plane {
         self.host_stack.greetings()
     }
 
+    /// The frames of guests and the notices of hosts that have arrived since the last call.
+    pub fn take_guest_events(&mut self) -> Vec<protocols::guest::Event> {
+        self.host_stack.take_guest_events()
+    }
+
+    /// Notified when [`Plane::take_guest_events`] has something to return.
+    pub fn guest_signal(&self) -> Arc<Notify> {
+        self.host_stack.guest_signal()
+    }
+
     /// Sends frames from the host stack's ports.
     pub fn say(&self, frames: Vec<Outgoing>) {
         self.host_stack.send(frames);

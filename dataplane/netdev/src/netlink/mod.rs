@@ -23,6 +23,7 @@ mod raw;
 pub mod route;
 mod route_dump;
 mod source;
+pub mod tap;
 pub mod vxlan;
 pub mod xdp;
 

@@ -8,6 +8,7 @@
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::{c_char, c_int, c_ulong};
+use netdev::netlink::tap::TapAccess;
 use netdev::sockopt::check_result;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
@@ -57,6 +58,33 @@ pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapErro
     Ok(queues)
 }
 
+/// Creates a TAP for another program to open. It is deleted with the returned queue unless it is [made persistent](set_persistent).
+pub fn create_for(name: &str, access: TapAccess) -> Result<OwnedFd, TapError> {
+    let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
+    let queues = if access.is_multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
+    let queue = open_queue_with(name, libc::IFF_NO_CARRIER | libc::IFF_TUN_EXCL | queues)?;
+    if let Some(user) = access.user {
+        ioctl_by_value(&queue, libc::TUNSETOWNER, user.into()).map_err(to_error("TUNSETOWNER"))?;
+    }
+    if let Some(group) = access.group {
+        ioctl_by_value(&queue, libc::TUNSETGROUP, group.into()).map_err(to_error("TUNSETGROUP"))?;
+    }
+    Ok(queue)
+}
+
+/// Opens one queue of a TAP as a hypervisor does: with a virtio-net header, offloads and carrier. Creates the device if necessary.
+pub fn open_as_hypervisor(name: &str, is_multi_queue: bool) -> Result<OwnedFd, TapError> {
+    let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
+    let queue = open_queue_with(name, if is_multi_queue { libc::IFF_MULTI_QUEUE } else { 0 })?;
+    set_offloads(&queue).map_err(to_error)?;
+    Ok(queue)
+}
+
+/// Makes the kernel segment packets and finish their checksums before it passes them to any queue of the device.
+pub fn disable_offloads(queue: &OwnedFd) -> Result<(), Errno> {
+    ioctl_by_value(queue, libc::TUNSETOFFLOAD, 0)
+}
+
 /// Sets the device's carrier, which shows whether all its queues are served.
 ///
 /// # Errors
@@ -97,11 +125,15 @@ pub fn set_persistent(queue: BorrowedFd<'_>) -> Result<(), Errno> {
 }
 
 pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
+    open_queue_with(name, libc::IFF_MULTI_QUEUE | libc::IFF_NO_CARRIER)
+}
+
+fn open_queue_with(name: &str, device_flags: c_int) -> Result<OwnedFd, TapError> {
     let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let queue = rustix::fs::open("/dev/net/tun", flags, Mode::empty())
         .map_err(to_error("opening /dev/net/tun"))?;
-    attach_queue(&queue, name).map_err(to_error("TUNSETIFF"))?;
+    attach_queue(&queue, name, device_flags).map_err(to_error("TUNSETIFF"))?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "ten bytes")]
     ioctl_by_pointer(&queue, libc::TUNSETVNETHDRSZ, HEADER_LEN as c_int)
         .map_err(to_error("TUNSETVNETHDRSZ"))?;
@@ -109,7 +141,7 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
 }
 
 /// Makes an open `/dev/net/tun` a queue of the device `name`.
-fn attach_queue(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
+fn attach_queue(queue: &OwnedFd, name: &str, flags: c_int) -> Result<(), Errno> {
     // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let max_len = request.ifr_name.len();
@@ -119,12 +151,8 @@ fn attach_queue(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = c_char::from_ne_bytes([from]);
     }
-    let flags = libc::IFF_TAP
-        | libc::IFF_NO_PI
-        | libc::IFF_VNET_HDR
-        | libc::IFF_MULTI_QUEUE
-        | libc::IFF_NO_CARRIER;
-    request.ifr_ifru.ifru_flags = i16::try_from(flags).map_err(|_| Errno::INVAL)?;
+    let flags = flags | libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
+    request.ifr_ifru.ifru_flags = u16::try_from(flags).map_err(|_| Errno::INVAL)?.cast_signed();
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
     let result = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
     check_result(result)

@@ -8,6 +8,7 @@ mod floods;
 mod flows;
 mod footprint;
 mod generator;
+mod guests;
 mod host;
 mod lan;
 mod overlay;
@@ -90,7 +91,8 @@ const MEASUREMENTS: &[Measurement] = &[
 /// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
-const SCENARIOS: [Scenario; 7] = [
+const SCENARIOS: [Scenario; 8] = [
+    ("guests", 5, guests::measure),
     ("docker", 3, docker::time_driver_calls),
     ("swarm", 3, swarm::measure),
     ("systemd", 1, systemd::measure),

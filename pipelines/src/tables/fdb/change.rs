@@ -51,6 +51,9 @@ impl Table {
             };
         }
         let (hash, now) = (self.view().hash(key), seen_value.last_seen());
+        if old_value.last_seen().age(now) >= moves::WINDOW {
+            self.moves.forget(key, hash);
+        }
         match self.moves.check_move(key, hash, now) {
             MoveDecision::Allowed => {
                 let learned = self.move_entry(slot, old_value, seen_value, limit);

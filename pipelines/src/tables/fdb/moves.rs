@@ -1,9 +1,10 @@
 //! MAC move damping: counts recent moves of learned addresses, and holds those that flap.
 //!
 //! An address that moves [`MOVES`] times within [`WINDOW`] seconds is a duplicate, or there is a loop (RFC 7432,
-//! 15.1, and its defaults). It then returns to the port that it had before the first move, and is held there for
-//! [`HOLD`] seconds. Deviation: the RFC leaves ending the hold to an operator. Here it expires, and starts again if
-//! the cause persists.
+//! 15.1). It then returns to the port that it had before the first move, and is held there for [`HOLD`] seconds.
+//!
+//! Deviations: the RFC's window of 180 s would also count repeated failovers of a virtual MAC address. And it leaves ending the hold
+//! to an operator; here the hold expires, and ends early once the address is no longer seen on its port.
 //!
 //! The records are not in shared memory, since they cover only the last minutes. Their number is fixed, in sets of
 //! four. A new record replaces an expired one, or else the one with the fewest moves, but never one that holds an
@@ -29,7 +30,7 @@ use super::{Entry, Key, PortGeneration};
 /// reach it in few steps.
 pub const MOVES: u32 = if cfg!(loom) { 2 } else { 5 };
 /// The length of the window in which moves are counted, in seconds.
-pub const WINDOW: u32 = 180;
+pub const WINDOW: u32 = 2;
 /// The hold time of a flapping address, in seconds.
 pub const HOLD: u32 = 30;
 
@@ -82,6 +83,13 @@ impl Moves {
             // The compare-and-swap failed because another worker updated or reassigned the record, so retry.
         }
         MoveDecision::Allowed
+    }
+
+    /// Forgets an address's moves, and ends its hold.
+    pub(super) fn forget(&self, key: Key, hash: u64) {
+        if let Some((record, state)) = self.find(key, hash) {
+            record.compare_swap(state, State::VACANT);
+        }
     }
 
     /// Counts a completed move away from `from`. If the address was frozen at its original port meanwhile, returns that port.
@@ -211,7 +219,7 @@ impl State {
     /// zero.
     fn age(self, now: Tick) -> u32 {
         let age = now.0.wrapping_sub(self.start_tick()) & Self::TICK_MASK;
-        if age > Self::TICK_MASK - WINDOW { 0 } else { age }
+        if age > Self::TICK_MASK - HOLD { 0 } else { age }
     }
 
     fn hold_end(self, now: Tick) -> Tick {
@@ -247,7 +255,10 @@ mod tests {
         for start in [0, 1000, State::TICK_MASK - 3] {
             let moves = Moves::new();
             for n in 0..4 {
-                assert_eq!(try_move(&moves, 1, 9, n, start + u32::from(n)), MoveDecision::Allowed);
+                assert_eq!(
+                    try_move(&moves, 1, 9, n, start + 3 + u32::from(n / 2)),
+                    MoveDecision::Allowed
+                );
             }
             let until = Tick(start + 4 + HOLD);
             let hold = MoveDecision::StartsHold { original: entry_on(0), until };
@@ -261,13 +272,13 @@ mod tests {
             assert_eq!(try_move(&moves, 1, 9, 0, last_held_tick), MoveDecision::Held { until });
             for n in 0..4 {
                 assert_eq!(
-                    try_move(&moves, 1, 9, 6, last_held_tick + 1 + n),
+                    try_move(&moves, 1, 9, 6, last_held_tick + 1 + n / 2),
                     MoveDecision::Allowed,
                     "the count restarts"
                 );
             }
             assert!(
-                matches!(try_move(&moves, 1, 9, 1, last_held_tick + 5), MoveDecision::StartsHold { original, .. } if original == entry_on(6))
+                matches!(try_move(&moves, 1, 9, 1, last_held_tick + 2), MoveDecision::StartsHold { original, .. } if original == entry_on(6))
             );
         }
     }
@@ -276,7 +287,7 @@ mod tests {
     fn mac_moves_in_different_windows_do_not_trigger_damping() {
         let moves = Moves::new();
         for n in 0..67 {
-            assert_eq!(try_move(&moves, 1, 9, 0, n * (WINDOW / 4)), MoveDecision::Allowed);
+            assert_eq!(try_move(&moves, 1, 9, 0, n * WINDOW / 4), MoveDecision::Allowed);
         }
     }
 

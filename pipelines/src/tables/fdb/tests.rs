@@ -101,6 +101,19 @@ fn flap_until_damped(table: &Table, now: Tick) -> Learned {
 }
 
 #[test]
+fn failovers_are_not_damped_and_a_hold_ends_when_its_port_falls_silent() {
+    let table = table(lines_for(67), 4);
+    assert!(matches!(flap_until_damped(&table, Tick(1000)), Learned::Damped { .. }));
+    for failover in 0..67 {
+        let (port, now) = (2 + failover % 2, Tick(1000 + WINDOW + u32::from(failover / 2)));
+        assert!(
+            matches!(table.learn(key(1), at(port), now, 67), Learned::Moved { .. }),
+            "{failover}"
+        );
+    }
+}
+
+#[test]
 fn flapping_address_is_held_at_its_original_port() {
     let table = table(lines_for(67), 4);
     let (now, until) = (Tick(1000), Tick(1000 + HOLD));
@@ -109,10 +122,10 @@ fn flapping_address_is_held_at_its_original_port() {
     assert_eq!(table.lookup(key(1), now, AGEING), Some(at(1)), "where it was before");
     assert_counts_match(&table);
     let last_held_tick = Tick(until.0 - 1);
+    assert_eq!(table.learn(key(1), at(1), last_held_tick, 67), Learned::Refreshed);
     for port in [2, 3] {
         assert_eq!(table.learn(key(1), at(port), last_held_tick, 67), damped);
     }
-    assert_eq!(table.learn(key(1), at(1), last_held_tick, 67), Learned::Refreshed);
     assert_eq!(table.learn(key(2), at(3), last_held_tick, 67), Learned::New, "others are free");
     assert_eq!(table.learn(key(1), at(3), until, 67), Learned::Moved { from: PortId(1) });
     assert_eq!(table.learn(key(1), at(3), until, 67), Learned::Known);

@@ -10,10 +10,11 @@ use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
 /// rename of a released one.
-const NEW_STATE_NAMES: [&str; 6] = [
+const NEW_STATE_NAMES: [&str; 7] = [
     "busy-peers",
     "cluster-records.json",
     "fences.json",
+    "guests.json",
     "heddle.redb selectors",
     "host.json",
     "reserve",

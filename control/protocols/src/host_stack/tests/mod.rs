@@ -57,7 +57,11 @@ impl Rig {
         let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
         let (sender, events) = event_channel();
-        let senders = ControlEventSenders { memberships: sender, probes: event_channel().0 };
+        let senders = ControlEventSenders {
+            guests: event_channel().0,
+            memberships: sender,
+            probes: event_channel().0,
+        };
         let mut stack = Stack::new(StackOutput::new(host, ring), vec![punted], receiver);
         let waker = Wiring::new().unwrap().bell();
         let (client_end, dns) = gateway_channel::open(Arc::clone(&waker), waker);

@@ -42,7 +42,9 @@ pub(super) fn tc_hook(port: &Port) -> Option<Hook> {
     let is_host_link = || port.name() == OUTSIDE || Outside::is_host_port(port.name());
     match &port.spec {
         PortSpec::Veth(_) | PortSpec::Engine(_) if has_packet_sockets => Some(Hook::Veth),
-        PortSpec::Host(HostDevice::Parent { .. }) if has_packet_sockets => Some(Hook::Parent),
+        PortSpec::Host(HostDevice::Parent { .. }) | PortSpec::Guest(_) if has_packet_sockets => {
+            Some(Hook::Parent)
+        }
         _ if port.has_kernel_vxlan() => Some(Hook::Tunnel),
         _ if matches!(port.device, Device::Tap { .. }) && is_host_link() => Some(Hook::HostLink),
         _ => None,
@@ -112,6 +114,10 @@ fn attach_program(
         return vxlan::attach(resources, programs, tunnels.local_socket());
     }
     match &port.device {
+        Device::Driven { link, .. } if port.spec.is_guest() => {
+            programs.attach_guest(&mut Netlink::open()?, link.index)?;
+            Ok(DeviceId::parent(link.index))
+        }
         Device::Driven { link, .. } if hook == Hook::Parent => {
             parent::attach_parent(context, port.id(), link)
         }

@@ -30,7 +30,7 @@ const QUEUE_LENGTH: u32 = 8192;
 pub(super) fn needs_device(model: &Model) -> bool {
     let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
-        can_offload(endpoint)
+        can_offload(model, endpoint)
             && network.is_some_and(|network| network.vni.is_some() && !network.spec.is_encrypted())
     };
     model.underlay.as_ref().is_some_and(|underlay| !underlay.spec.direct_return)

@@ -73,8 +73,11 @@ impl DeviceCheck<'_> {
     /// Queries a link after a netlink event, and returns why its port must be reopened. A failed query is repeated after the next event.
     fn link_problem(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
         let host_device = self.spec.host_device();
-        let events = host_device
-            .map_or(&self.events.private_netns, |device| device.link_events(self.events));
+        let events = match host_device {
+            Some(device) => device.link_events(self.events),
+            None if self.spec.is_guest() => &self.events.host_netns,
+            None => &self.events.private_netns,
+        };
         // Recheck a bond or bridge after an event on any link, since that link may have become one of its members.
         let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();
         if !is_stacked && !events.concern(link.index) {
@@ -85,6 +88,9 @@ impl DeviceCheck<'_> {
             None => Some("its device was deleted"),
             Some(new_link) if host_device.is_some_and(|device| device.name() != new_link.name) => {
                 Some("its device was renamed")
+            }
+            Some(new_link) if matches!(self.spec, PortSpec::Guest(tap) if !new_link.carrier && tap.is_outdated(&new_link)) => {
+                Some("its TAP gets another user, group or number of queues")
             }
             Some(new_link) => {
                 let reason = backend.reason_to_reopen(&netns, link, &new_link);

@@ -125,11 +125,15 @@ impl Port {
         events: &PortLinkEvents,
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
+        let had_carrier = self.has_carrier();
         let check = DeviceCheck { plane, spec: &self.spec, events };
         if let Some(reason) = check.close_reason(&mut self.device, current_netns, &self.offload) {
             self.close(plane, &reason)?;
         } else if check.has_changed_queues(&self.device) {
             self.rebind(plane, "the queue count of its device has changed")?;
+        }
+        if had_carrier && !self.has_carrier() {
+            plane.mac_table.schedule_flush(self.id());
         }
         self.refresh(plane)?;
         let Device::Waiting { netns, tried, missing, .. } = &self.device else { return Ok(()) };

@@ -108,6 +108,7 @@ fn store_key(plane: &Plane, spec: &PortSpec, netns: Identity, has_esp: bool) -> 
     let workers = plane.workers().len();
     let details = match (spec.host_device(), spec.frame_match()) {
         (Some(_), _) => format!("{workers} {has_esp}"),
+        _ if spec.is_guest() => format!("{spec:?}"),
         (None, None) => format!("{workers} {spec:?}"),
         // A veth's one socket suits any number of workers.
         (None, Some(_)) => format!("{} {spec:?}", resources.netns().ok()?.identity().ok()?.inode),
@@ -118,6 +119,9 @@ fn store_key(plane: &Plane, spec: &PortSpec, netns: Identity, has_esp: bool) -> 
 
 /// The port's device, if the stored descriptors, of which `first` is the first, still serve it.
 fn served_link(plane: &Plane, spec: &PortSpec, netns: &Netns, first: &OwnedFd) -> Option<Link> {
+    if spec.is_guest() {
+        return open_netlink(netns).ok()?.link_at(device_index(first.as_fd())?).ok()?;
+    }
     let Some(device) = spec.host_device() else {
         return plane.resources.netlink().ok()?.link_at(device_index(first.as_fd())?).ok()?;
     };

@@ -1,0 +1,113 @@
+//! Virtual machines: their TAPs on this host, and what this host has observed of their locations and DHCP leases.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dataplane::ids::MacAddr;
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::Model;
+
+/// A virtual machine that has a TAP on this host. Its endpoint has the same name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Guest {
+    /// The configuration.
+    pub spec: config::Guest,
+    /// The guest's MAC address. The endpoint has another one while the guest is elsewhere.
+    pub mac: MacAddr,
+    /// Whether the guest is elsewhere, so that its endpoint has no addresses.
+    pub is_standby: bool,
+    /// Whether anti-spoofing allows the address that the LAN's DHCP server grants.
+    pub uses_lan_dhcp: bool,
+}
+
+/// The observed state of guests, by network and MAC address. It also covers the remotes that have migrated between two peers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestStates(BTreeMap<String, GuestState>);
+
+/// The observed state of one guest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GuestState {
+    /// Where it has last arrived; `None` if it is where the configuration says.
+    pub location: Option<Location>,
+    /// When it arrived there, since the Unix epoch by this host's clock.
+    pub arrived: Duration,
+    /// The address that the LAN's DHCP server has granted, and the end of that lease by the same clock.
+    pub lease: Option<(Ipv4Net, Duration)>,
+}
+
+/// The host of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Location {
+    /// This host.
+    Here,
+    /// The static peer with this name.
+    Peer(String),
+    /// A host that MAC learning or the cluster's records find.
+    Elsewhere,
+}
+
+impl GuestStates {
+    /// The state of the guest with this MAC address.
+    pub fn get(&self, network: &str, mac: MacAddr) -> GuestState {
+        self.0.get(&key(network, mac)).cloned().unwrap_or_default()
+    }
+
+    /// Replaces the state of the guest with this MAC address.
+    pub fn set(&mut self, network: &str, mac: MacAddr, state: GuestState) {
+        self.0.insert(key(network, mac), state);
+    }
+
+    /// Whether nothing has been observed.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Forgets the states that belong to no guest of `model`, and to no remote on a static peer. Returns whether there were any.
+    pub fn retain_known(&mut self, model: &Model) -> bool {
+        let is_known = |key: &str, state: &GuestState| {
+            let (network, mac) = key.split_once('/')?;
+            let mac = mac.parse().ok()?;
+            let is_remote = matches!(state.location, Some(Location::Peer(_)))
+                && model.remotes.contains_key(&(model.networks.get(network)?.id, mac));
+            Some(is_remote || model.guest_with_mac(network, mac).is_some())
+        };
+        self.0.extract_if(.., |key, state| is_known(key, state) != Some(true)).count() > 0
+    }
+}
+
+fn key(network: &str, mac: MacAddr) -> String {
+    format!("{network}/{mac}")
+}
+
+impl Model {
+    /// The guests, by name.
+    pub fn guests(&self) -> impl Iterator<Item = &Guest> {
+        self.guests.values()
+    }
+
+    /// The guest whose endpoint has this name.
+    pub fn guest(&self, name: &str) -> Option<&Guest> {
+        self.guests.get(name)
+    }
+
+    /// The guest with this MAC address.
+    pub fn guest_with_mac(&self, network: &str, mac: MacAddr) -> Option<&Guest> {
+        self.guests().find(|guest| guest.mac == mac && guest.spec.port.network == network)
+    }
+
+    /// Whether an endpoint waits for a guest that is elsewhere.
+    pub fn is_standby(&self, name: &str) -> bool {
+        self.guest(name).is_some_and(|guest| guest.is_standby)
+    }
+
+    /// The key `kind` of an endpoint.
+    pub fn kind_of(&self, endpoint: &crate::Endpoint) -> &'static str {
+        self.guest(&endpoint.spec.name).map_or(endpoint.spec.device.kind(), |_| config::Guest::KIND)
+    }
+}

@@ -1,0 +1,70 @@
+//! Planning for guests: the addresses that heddle does not lease to them, and their objects in the model.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use config::Parent;
+
+use super::error::PlanError;
+use super::planner::Planner;
+use crate::desired::DesiredGuest;
+use crate::{Desired, Endpoint, Guest};
+
+impl Planner<'_> {
+    /// Excludes the addresses of guests that are elsewhere from local allocation.
+    pub(super) fn exclude_standby_addresses(&mut self, desired: &Desired) {
+        for guest in desired.guests.values().filter(|guest| guest.is_standby) {
+            for address in &guest.spec.port.addresses {
+                self.next.ipam.move_elsewhere(&guest.spec.port.network, address.ip, true);
+            }
+        }
+    }
+
+    /// Plans the guests, after their endpoints.
+    pub(super) fn plan_guests(&mut self, desired: &Desired) {
+        let mut guests = BTreeMap::new();
+        for (name, guest) in &desired.guests {
+            guests.extend(self.plan_guest(desired, guest).map(|guest| (name.clone(), guest)));
+        }
+        self.next.model.guests = Arc::new(guests);
+    }
+
+    fn plan_guest(&mut self, desired: &Desired, guest: &DesiredGuest) -> Option<Guest> {
+        let DesiredGuest { spec, is_standby, .. } = guest.clone();
+        let endpoint = Arc::clone(self.next.model.endpoints.get(&spec.port.name)?);
+        let network = &Arc::clone(self.next.model.networks.get(&spec.port.network)?).spec;
+        let mac = if is_standby { spec.mac(network) } else { endpoint.mac };
+        let has_ipv4 = spec.port.addresses.iter().any(|address| address.ip.is_ipv4())
+            || endpoint.addresses.iter().any(|net| net.addr().is_ipv4());
+        let has_lan = network.parent.as_ref().is_some_and(Parent::has_device);
+        let uses_lan_dhcp = has_lan && network.anti_spoof && !has_ipv4;
+        let lease = desired.guest_states.get(&network.name, mac).lease.filter(|_| uses_lan_dhcp);
+        if is_standby {
+            self.reject_leased_addresses(&spec.port);
+        } else if let Some((net, _)) = lease
+            && self.local_owner(&network.name, net.addr().into()).is_none()
+        {
+            let mut endpoint = Endpoint::clone(&endpoint);
+            endpoint.addresses.insert(0, net.into());
+            self.next.model.insert_endpoint(Arc::new(endpoint));
+            self.next.ipam.move_elsewhere(&network.name, net.addr().into(), true);
+        }
+        Some(Guest { spec, mac, is_standby, uses_lan_dhcp })
+    }
+
+    /// Rejects a guest that could not arrive, because a local object has one of its addresses.
+    fn reject_leased_addresses(&mut self, port: &config::Port) {
+        for address in port.addresses.iter().map(|address| address.ip) {
+            if let Some(owner) = self.local_owner(&port.network, address) {
+                let (remote, network) = (format!("`{}`", port.name), port.network.clone());
+                self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
+            }
+        }
+    }
+
+    fn local_owner(&self, network: &str, address: IpAddr) -> Option<String> {
+        let lease = self.next.ipam.lease(network, address)?;
+        lease.rests_until.is_none().then(|| lease.owner.clone())
+    }
+}

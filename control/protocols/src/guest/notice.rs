@@ -1,0 +1,67 @@
+//! The notices that heddle hosts send on a LAN or through tunnels. A notice is a JSON object in a frame for [`NOTICE_GROUP`], padded with
+//! zeroes. Unknown kinds and keys are ignored. Times are relative, so hosts need no common clock.
+
+use std::time::Duration;
+
+use dataplane::ids::MacAddr;
+use dataplane::wire::ethernet::HEADER_LEN;
+use ipnet::Ipv4Net;
+use pipelines::bridge::lan::NOTICE_GROUP;
+use serde::{Deserialize, Serialize};
+
+use super::frames::ethernet_frame;
+
+/// The second local experimental ethertype (IEEE 802-2014, 9.2.3).
+const ETHERTYPE: [u8; 2] = [0x88, 0xb6];
+const MAX_LEN: usize = 512;
+
+/// A message between heddle hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Notice {
+    /// A guest is on the sending host. Of two such notices, the one with the lower age holds.
+    Location {
+        /// The guest's MAC address.
+        mac: [u8; 6],
+        /// The time since its arrival.
+        age: Duration,
+    },
+    /// The DHCP lease of a guest that is or was on the sending host.
+    Lease {
+        /// The guest's MAC address.
+        mac: [u8; 6],
+        /// The granted address.
+        address: Ipv4Net,
+        /// The time until the lease ends.
+        remaining: Duration,
+    },
+    /// A probe that shows a loop if it returns to its host.
+    LoopProbe {
+        /// A random number of the sending host.
+        host: u64,
+        /// A random number of the sending port.
+        token: u64,
+        /// How many more hosts may pass it on.
+        hops: u8,
+    },
+}
+
+impl Notice {
+    pub(super) fn parse(frame: &[u8]) -> Option<Self> {
+        if !frame.starts_with(&NOTICE_GROUP.0)
+            || *frame.get(12..14)? != ETHERTYPE
+            || frame.len() > MAX_LEN
+        {
+            return None;
+        }
+        serde_json::from_slice(frame[HEADER_LEN..].split(|byte| *byte == 0).next()?).ok()
+    }
+
+    /// The notice as a frame, from a locally administered MAC address that follows from `sender`.
+    pub fn frame(&self, sender: u64) -> Vec<u8> {
+        let [.., a, b, c, d, e] = sender.to_be_bytes();
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        ethernet_frame(MacAddr([0x0e, a, b, c, d, e]), NOTICE_GROUP, ETHERTYPE, &json)
+    }
+}

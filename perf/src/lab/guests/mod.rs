@@ -1,0 +1,7 @@
+//! Hosts for virtual machines, and stand-ins for those machines.
+
+mod site;
+mod stand_in;
+
+pub use site::{Fabric, Site};
+pub use stand_in::{StandIn, Tap};

@@ -1,0 +1,45 @@
+//! The optional behaviours of a port.
+
+/// A set of a port's optional behaviours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Features(u16);
+
+impl Features {
+    /// The empty set.
+    pub const NONE: Self = Self(0);
+    /// The port is the TAP of a virtual machine.
+    pub const GUEST: Self = Self(1);
+    /// The control plane answers the guest's DHCP requests.
+    pub const DHCP_SERVER: Self = Self(1 << 1);
+    /// The control plane passes DHCP between the guest and the LAN, and reads the guest's lease.
+    pub const DHCP_SNOOPING: Self = Self(1 << 2);
+    /// The control plane answers the guest's router solicitations and DHCPv6 requests.
+    pub const IPV6_SERVER: Self = Self(1 << 3);
+    /// The guest can move between hosts, so the control plane gets its RARP announcements.
+    pub const MOVABLE: Self = Self(1 << 4);
+    /// The guest has not arrived on this host. Its frames go only to the control plane.
+    pub const STANDBY: Self = Self(1 << 5);
+    /// The port leads to a physical LAN.
+    pub const CARD: Self = Self(1 << 6);
+    /// The port closes a loop, and passes only loop probes.
+    pub const BLOCKED: Self = Self(1 << 7);
+    /// MAC addresses are learned from tunnels, where anti-spoofing is off. On a peer's port, this applies to all its networks. On
+    /// the port of a network's host stack, it applies to all peers of that network.
+    pub const TUNNEL_LEARNING: Self = Self(1 << 8);
+
+    /// The union of two sets.
+    #[must_use]
+    #[inline(always)]
+    pub const fn or(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub(super) const fn with(self, other: Self, is_on: bool) -> Self {
+        if is_on { self.or(other) } else { Self(self.0 & !other.0) }
+    }
+
+    #[inline(always)]
+    pub(super) const fn has_any(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+}

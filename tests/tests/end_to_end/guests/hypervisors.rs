@@ -1,0 +1,119 @@
+//! Runs the commands of `docs/guests.md` with QEMU and libvirt. The guest is emulated, and boots from `tests/vm/pack-guest` instead of a disk.
+#![cfg(target_arch = "x86_64")]
+
+use super::*;
+use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
+
+const PAGE: &str = include_str!("../../../../docs/guests.md");
+const KERNEL_ARGUMENTS: &str =
+    "panic=-1 quiet mitigations=off tsc=reliable no_timer_check cryptomgr.notests";
+const GUEST_SHELL: &str = "socat -t 60 - TCP:10.0.9.2:23,connect-timeout=2";
+
+/// Prepares libvirt and ssh. The machines have neither systemd nor cgroups of their own.
+const LIBVIRT_HOST: &str = r#"
+    set -e
+    printf '192.0.2.11 host-a\n192.0.2.12 host-b\n' >> /etc/hosts
+    mkdir -p /etc/libvirt /run/sshd
+    mount -t tmpfs cache /var/cache
+    echo "host_uuid = \"$(cat /proc/sys/kernel/random/uuid)\"" > /etc/libvirt/libvirtd.conf
+    printf 'auth_unix_rw = "none"\nkeepalive_interval = -1\n' >> /etc/libvirt/libvirtd.conf
+    getent passwd libvirt-qemu || useradd --system --user-group libvirt-qemu
+    printf 'cgroup_controllers = []\nnamespaces = []\nsecurity_driver = "none"\nremember_owner = 0\nstdio_handler = "file"\n' > /etc/libvirt/qemu.conf
+    cp /etc/ssh/ssh_host_ed25519_key.pub /etc/ssh/authorized_keys
+    printf 'IdentityFile /etc/ssh/ssh_host_ed25519_key\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n' > /etc/ssh/ssh_config
+    /usr/sbin/sshd -f /dev/null -o AuthorizedKeysFile=/etc/ssh/authorized_keys
+"#;
+
+fn section(heading: &str) -> &'static str {
+    PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect(heading)
+}
+
+fn qemu_commands() -> String {
+    let boot = format!("-kernel /tmp/vmlinuz -initrd /tmp/initrd -append '{KERNEL_ARGUMENTS}'");
+    section("QEMU").replace("-drive file=vm1.img", &boot).replace("-accel kvm", "-accel tcg")
+}
+
+fn start<const N: usize>() -> Testbed<Lan<N>> {
+    let testbed = Testbed::<Lan<N>>::lan();
+    let image =
+        PathBuf::from(std::env::var_os("HEDDLE_GUEST").expect("run `tests/run guest-image`"));
+    for host in &testbed.hosts {
+        host.run(FAKE_SYSTEMD);
+        for file in ["vmlinuz", "initrd"] {
+            fs::copy(image.join(file), host.path_via_proc("/tmp").join(file)).unwrap();
+        }
+    }
+    testbed
+}
+
+/// Waits for the guest, and checks its resolver, and that it reaches the LAN's router from the address of its host.
+fn check_guest<const N: usize>(testbed: &Testbed<Lan<N>>, host: usize) {
+    let in_guest = |script: &str| format!("echo '{script}' | {GUEST_SHELL}");
+    let machine = &testbed.hosts[host];
+    assert_contains(&machine.retry(&in_guest("nslookup -type=a vm1")), "10.0.9.2");
+    let listener = testbed.router.listen(("192.0.2.1", 0));
+    let port = listener.local_addr().unwrap().port();
+    let server = thread::spawn(move || {
+        let (mut stream, client) = listener.accept().unwrap();
+        stream.write_all(&vec![b'x'; 1_000_000]).unwrap();
+        client.ip()
+    });
+    assert_eq!(machine.run(&in_guest(&format!("nc 192.0.2.1 {port} | wc -c"))), "1000000");
+    assert_eq!(server.join().unwrap(), Site::address(host));
+}
+
+#[test]
+fn qemu_guest_of_the_manual_gets_its_address_and_egress() {
+    let testbed = start::<1>();
+    assert_eq!(run_blocks(&testbed.hosts, &qemu_commands()), [5]);
+    check_guest(&testbed, 0);
+}
+
+#[test]
+#[ignore = "slow; run by `tests/run guests`"]
+fn unprivileged_qemu_uses_several_queues() {
+    let testbed = start::<1>();
+    // The mode that udev gives this device.
+    testbed.hosts[0].run("mount -t tmpfs net /dev/net && mknod -m 666 /dev/net/tun c 10 200");
+    let commands = qemu_commands()
+        .replace("-daemonize", "-daemonize -smp 2")
+        .replace("--network vms", "--network vms --user nobody --queues 2")
+        .replace("# qemu", "# setpriv --reuid nobody --regid nogroup --clear-groups qemu");
+    run_blocks(&testbed.hosts, &commands);
+    check_guest(&testbed, 0);
+    assert_contains(&testbed.hosts[0].run("ip -details link show hdv-vm1"), "numqueues 2");
+}
+
+#[test]
+#[ignore = "slow; run by `tests/run guests`"]
+fn libvirt_guest_of_the_manual_keeps_a_connection_during_a_live_migration() {
+    let testbed = start::<2>();
+    for host in &testbed.hosts {
+        host.run(LIBVIRT_HOST);
+        host.spawn("libvirtd", "libvirtd");
+        host.retry("virsh list");
+    }
+    let first = &testbed.hosts[0];
+    let domain = format!(
+        "<domain type='qemu'><name>vm1</name><memory unit='MiB'>256</memory><features><acpi/></features>\
+         <os><type>hvm</type><kernel>/tmp/vmlinuz</kernel><initrd>/tmp/initrd</initrd>\
+         <cmdline>{KERNEL_ARGUMENTS}</cmdline></os></domain>"
+    );
+    first.run(&format!("virsh define <(echo \"{domain}\")"));
+    assert_eq!(run_blocks(&testbed.hosts, section("libvirt")), [6]);
+    check_guest(&testbed, 0);
+
+    first.run("ip netns add client && heddle endpoint create client --network vms --netns client");
+    let client = Netns::open(first.path_via_proc("/run/netns/client")).unwrap();
+    let mut stream = client.connect_tcp((address(2), 23), CONVERGENCE_TIMEOUT).unwrap();
+    let mut run_command = || {
+        let mut reply = [0; 3];
+        stream.write_all(b"echo up\n").unwrap();
+        stream.read_exact(&mut reply).unwrap();
+        assert_eq!(&reply, b"up\n");
+    };
+    run_command();
+    assert_eq!(run_blocks(&testbed.hosts, section("Migration")), [5]);
+    run_command();
+    check_guest(&testbed, 1);
+}
