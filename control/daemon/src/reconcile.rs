@@ -59,6 +59,7 @@ pub(crate) trait ClusterHooks {
 pub(crate) struct LocalState {
     file: ConfigFile,
     guest_states: GuestStates,
+    has_unstored_guest_states: bool,
     /// The `[host]` settings as loaded at startup; a reload does not change them.
     host: Host,
     pub(crate) swarm_addresses: SwarmAddresses,

@@ -26,7 +26,7 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::probe;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
-use crate::tables::{Features, Port, Role, Tables};
+use crate::tables::{Bars, Features, Port, Role, Tables};
 
 /// Handles the control frames of [guests](guest) and [cards](lan), and drops what a blocked port receives.
 #[inline(always)]
@@ -204,8 +204,19 @@ pub fn pass<T: Trace>(
 #[inline]
 pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
+    let is_unrestricted = !to.any(from) && !to.has(Features::BLOCKED) && !from.has(Features::CARD);
     port != packet.in_port
-        && to.between(from).is_none()
+        && (is_unrestricted || passes_restrictions(tables, port, [to, from], packet))
+}
+
+#[inline]
+fn passes_restrictions(
+    tables: &Tables,
+    port: PortId,
+    [to, from]: [Bars; 2],
+    packet: &Packet,
+) -> bool {
+    to.between(from).is_none()
         && lan::passes_flood_copy(from, to, packet)
         && (!to.is_host_port() && !from.is_host_port()
             || host_port::passes_flood_copy(tables, port, packet))

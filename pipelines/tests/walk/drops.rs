@@ -1,6 +1,7 @@
 //! Triggers every drop reason of the pipeline, and checks that similar valid frames pass.
 
 use pipelines::drops::OF_THE_WALK;
+use pipelines::tables::Features;
 
 use crate::prelude::*;
 
@@ -88,7 +89,7 @@ fn non_spoofing_cases() -> Vec<Case> {
 fn every_drop_reason_is_covered_by_a_test() {
     let mut bench = Bench::new();
     // These drop reasons are tested below, and in `duplicates`, `policy` and `published`:
-    let mut tested = BTreeSet::from(["storm", "stale_egress", "punt_limit"]);
+    let mut tested = BTreeSet::from(["storm", "stale_egress", "punt_limit", "rogue_dhcp", "loop"]);
     tested.extend(["damped", "misplaced", "denied", "no_backend"]);
     // In `vlan`:
     tested.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
@@ -110,6 +111,18 @@ fn every_drop_reason_is_covered_by_a_test() {
     }
     let reasons: BTreeSet<&str> = OF_THE_WALK.iter().map(|drop| drop.symbol).collect();
     assert_eq!(tested, reasons);
+}
+
+#[test]
+fn guests_dhcp_replies_and_a_blocked_ports_frames_are_dropped() {
+    let mut bench = Bench::new();
+    bench.change(|tables| {
+        tables.port_mut(0).bars = Bars::NONE.with(Features::GUEST, true);
+        tables.port_mut(1).bars = Bars::NONE.with(Features::BLOCKED, true);
+    });
+    assert_eq!(bench.send(0, &dhcp(mac(0), 68)).dropped, ["rogue_dhcp"]);
+    assert_eq!(bench.send(1, &udp_between(1, 0)).dropped, ["loop"]);
+    assert_eq!(bench.send(0, &dhcp(mac(0), 67)).ports(), [2]);
 }
 
 #[test]

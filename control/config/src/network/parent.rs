@@ -150,7 +150,7 @@ fn read_vlans(fields: &mut Fields<'_>) -> Option<Lan> {
         (false, true) => Some(Lan::Trunk(read_trunk(fields))),
         (true, true) => {
             fields.forbid(&["trunk"], "with `vlan`", "for networks of several VLANs");
-            None
+            fields.explicit(Keys::vlan).map(Lan::Vlan)
         }
         (has_vlan, false) => {
             if has_vlan {

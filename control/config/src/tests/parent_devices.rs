@@ -92,8 +92,8 @@ fn keys_that_do_not_apply_to_the_driver_or_port_kind_are_rejected() {
     let vlan_and_native = parent_toml("n", "vlan", "vlan = 10\nnative = 1");
     assert_rejected(&vlan_and_native, 6, "network[0].native", Kind::Conflict);
     assert_rejected(&bridge_toml("n", "io = \"auto\""), 4, "network[0].io", Kind::Conflict);
-    let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10";
-    assert_rejected(without_parent, 1, "network[0].parent", Kind::MissingKey);
+    let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10\nio = \"auto\"";
+    assert_rejected(without_parent, 5, "network[0].io", Kind::Conflict);
     assert_rejected(&memory_port("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
     let tap_toml = memory_port("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
     let problem = assert_rejected(&tap_toml, 11, "port[0].io", Kind::Conflict);

@@ -92,6 +92,9 @@ masquerade    = false
 snat          = ["192.0.2.7"]
 swarm = "x5bq7"
 swarm_subnet = true
+anti_spoof = false
+learning   = true
+peers      = ["host-b"]
 
 [[remote]]
 network = "far"
@@ -106,6 +109,17 @@ kind    = "handover"
 device  = "web-1"
 allocate = false
 limits  = { rate = "1Gbps", burst = "1MiB", egress = { rate = "67kpps", burst = "64KiB" } }
+
+[[port]]
+network = "web"
+name    = "vm"
+kind    = "guest"
+address = "10.0.9.99"
+user    = "qemu"
+group   = "kvm"
+queues  = 2
+movable = true
+standby = true
 
 [[service]]
 name       = "front"

@@ -30,6 +30,9 @@ const DEPARTURE_TIME: Duration = Duration::from_millis(250);
 /// A hypervisor repeats its announcement for about this long.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
+/// A notice that has waited in a queue makes its arrival seem later, by at most this much.
+const MAX_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
 /// A host whose notices count.
 enum Sender {
     Lan,
@@ -91,7 +94,7 @@ impl Daemon {
             let age = age_of(&state);
             self.send_notice(
                 &attachment.network,
-                &Notice::Location { mac: attachment.guest.mac.0, age },
+                &Notice::Location { mac: attachment.guest.mac.0, age, arrived: state.arrived },
             );
             self.send_lease(&attachment);
             // A peer that is not heddle learns the location only from a frame of the guest.
@@ -115,7 +118,17 @@ impl Daemon {
         let network = Arc::clone(networks.values().find(|network| network.host == event.subject)?);
         let sender = self.sender_at(&network, event.from)?;
         match *notice {
-            Notice::Location { mac, age } => self.on_location(&network, MacAddr(mac), age, sender),
+            Notice::Location { mac, age, arrived } => {
+                let mac = MacAddr(mac);
+                if self.is_outdated(&network, mac, age, arrived) {
+                    return self.repeat_notice(&network, mac);
+                }
+                self.on_location(&network, mac, age, sender);
+                let standby =
+                    self.movable_guest(&network, mac).filter(|found| found.guest.is_standby)?;
+                self.guests.earlier_arrivals.insert(standby.name().to_owned(), arrived);
+                Some(())
+            }
             Notice::Lease { mac, address, remaining } => {
                 let attachment = self.movable_guest(&network, MacAddr(mac))?;
                 let is_needed =
@@ -127,6 +140,32 @@ impl Daemon {
         }
     }
 
+    /// Whether a notice is of an earlier arrival than the known one. In doubt, a host that does not have the guest follows the notice: if that
+    /// is wrong, the guest's host corrects it.
+    fn is_outdated(
+        &self,
+        network: &Network,
+        mac: MacAddr,
+        age: Duration,
+        arrived: Duration,
+    ) -> bool {
+        let known_age = age_of(&self.local.guest_state(&network.spec.name, mac));
+        match self.movable_guest(network, mac).filter(|found| !found.guest.is_standby) {
+            Some(local) => {
+                age >= known_age || self.guests.earlier_arrivals.get(local.name()) == Some(&arrived)
+            }
+            None => age >= known_age + MAX_NOTICE_DELAY,
+        }
+    }
+
+    /// Sends the next notice of a guest on this host early.
+    fn repeat_notice(&mut self, network: &Network, mac: MacAddr) -> Option<()> {
+        let attachment = self.movable_guest(network, mac)?;
+        let due = self.guests.next_notices.get_mut(attachment.name())?;
+        *due = (*due).min(Instant::now() + MIN_NOTICE_INTERVAL);
+        Some(())
+    }
+
     fn on_location(
         &mut self,
         network: &Network,
@@ -135,9 +174,6 @@ impl Daemon {
         sender: Sender,
     ) -> Option<()> {
         let mut state = self.local.guest_state(&network.spec.name, mac);
-        if age >= age_of(&state) {
-            return None;
-        }
         let attachment = self.movable_guest(network, mac);
         let departed = attachment.as_ref().filter(|attachment| !attachment.guest.is_standby);
         let mut objects = self.local.objects().clone();

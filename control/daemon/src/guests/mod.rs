@@ -28,6 +28,8 @@ const CHANGE_BURST: u32 = 10;
 pub(crate) struct GuestTimers {
     /// When each guest's location is next sent to other hosts, by its name.
     next_notices: HashMap<String, Instant>,
+    /// For each guest, the last arrival on another host that was known while the guest was not on this one.
+    earlier_arrivals: HashMap<String, Duration>,
     next_advertisements: Option<Instant>,
     /// Until when each guest has used up its rate of changes, by its network's host stack and its MAC address.
     busy_until: HashMap<(PortId, MacAddr), Instant>,
@@ -72,6 +74,8 @@ impl Daemon {
             }
         }
         self.send_due_notices();
+        // Last, so that a slow disk does not delay a move.
+        self.local.store_guest_states();
         Ok(())
     }
 
@@ -84,6 +88,7 @@ impl Daemon {
             self.guests.next_advertisements = Some(now + protocols::guest::router::INTERVAL);
         }
         let model = self.local.model().clone();
+        self.guests.earlier_arrivals.retain(|name, _| model.guest(name).is_some());
         for attachment in
             model.guests().filter_map(|guest| Attachment::named(&model, &guest.spec.port.name))
         {
@@ -93,6 +98,7 @@ impl Daemon {
                 self.advertise_router(&attachment);
             }
         }
+        self.local.store_guest_states();
     }
 
     fn on_guest_frame(&mut self, event: Event) -> Option<()> {

@@ -36,7 +36,7 @@ impl LocalState {
         self.guest_states.set(network, mac, state);
         let result = self.replace_objects(cluster, objects, &[]);
         match result {
-            Ok(()) => self.store_guest_states(),
+            Ok(()) => self.has_unstored_guest_states = true,
             Err(_) => self.guest_states = old_states,
         }
         result
@@ -44,11 +44,15 @@ impl LocalState {
 
     pub(super) fn forget_removed_guests(&mut self) {
         if self.guest_states.retain_known(self.switch.inventory.model()) {
+            self.has_unstored_guest_states = true;
             self.store_guest_states();
         }
     }
 
-    fn store_guest_states(&self) {
+    pub(crate) fn store_guest_states(&mut self) {
+        if !std::mem::take(&mut self.has_unstored_guest_states) {
+            return;
+        }
         let text = serde_json::to_string(&self.guest_states).unwrap_or_default();
         if let Err(error) = base::files::write_private(&*self.host.state, FILE_NAME, &text) {
             tracing::warn!(%error, "cannot write {FILE_NAME}");

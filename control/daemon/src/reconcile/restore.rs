@@ -37,6 +37,7 @@ impl LocalState {
             host: file.config.host.clone(),
             swarm_addresses: SwarmAddresses::load(&file.config.host),
             guest_states: super::guest_states::load(&file.config.host.state),
+            has_unstored_guest_states: false,
             file,
             store,
             objects: stored.objects.drain(..).map(with_key).collect(),

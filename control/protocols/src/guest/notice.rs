@@ -26,6 +26,8 @@ pub enum Notice {
         mac: [u8; 6],
         /// The time since its arrival.
         age: Duration,
+        /// The time of that arrival by the sender's clock. A receiver uses it only to recognise a repeated notice.
+        arrived: Duration,
     },
     /// The DHCP lease of a guest that is or was on the sending host.
     Lease {

@@ -76,8 +76,11 @@ fn guest_cannot_take_anothers_addresses(fabric: Fabric) {
     let (hosts, _mover, mut fixed) = start(&testbed, fabric, "");
     fixed.iter().for_each(|guest| guest.wait_for_pings(address(MOVER)));
     let tap = fixed[1].attach(&hosts.hosts[1], 1).unwrap();
-    let notice =
-        protocols::guest::notice::Notice::Location { mac: mac(MOVER).0, age: Duration::ZERO };
+    let notice = protocols::guest::notice::Notice::Location {
+        mac: mac(MOVER).0,
+        age: Duration::ZERO,
+        arrived: Duration::ZERO,
+    };
     let mut frame = notice.frame(0);
     frame[6..12].copy_from_slice(&mac(12).0);
     tap.send(&frame).unwrap();
@@ -129,6 +132,29 @@ on_each_fabric!(lan: Lan, static_overlay: StaticOverlay, cluster: Cluster);
 #[test]
 fn connections_and_rules_move_in_an_encrypted_network() {
     connections_and_rules_move_with_the_guest(Fabric::Cluster, "--encrypted");
+}
+
+#[test]
+fn delayed_notice_of_an_earlier_arrival_does_not_undo_a_move() {
+    let testbed = Testbed::empty();
+    let (hosts, mut mover, fixed) = start(&testbed, Fabric::Lan, "");
+    let mut at_first_host = Raw::open(&hosts.hosts[0], "eth0");
+    let frames = [1, 0].map(|host| {
+        wait_until("the guest has moved", || {
+            mover.migrate(&hosts.hosts[host]).unwrap();
+            fixed.iter().all(|guest| guest.can_ping(address(MOVER)))
+        });
+        at_first_host.take_queued(&[])
+    });
+    let sender = Raw::open(&hosts.lan, "port0");
+    let is_notice =
+        |frame: &&raw::Frame| frame.0.starts_with(&pipelines::bridge::lan::NOTICE_GROUP.0);
+    let notices = Vec::from_iter(frames[0].iter().filter(is_notice));
+    assert!(!notices.is_empty());
+    thread::sleep(Duration::from_millis(300));
+    notices.iter().for_each(|(frame, offload)| sender.send(frame, *offload));
+    thread::sleep(Duration::from_millis(300));
+    assert_eq!(testbed.log_of(&hosts.hosts[0]).matches("guest has left").count(), 1);
 }
 
 #[test]
