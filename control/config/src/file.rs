@@ -122,6 +122,12 @@ impl Config {
     }
 }
 
+impl From<Config> for ConfigFile {
+    fn from(config: Config) -> Self {
+        Self { config, routings: Routings::new(), guests: Vec::new(), routes_swarm_subnets: true }
+    }
+}
+
 impl ConfigFile {
     /// Reads the file at `path`. It fails as [`Config::load`] does.
     pub fn load(path: &FilePath) -> Result<Self, Report> {

@@ -40,7 +40,7 @@ pub use docker_networks::check_docker_networks;
 pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};
-pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
+pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan, plan_file};
 pub use spoofing::SpoofingEndpoint;
 pub use swarm_networks::check_swarm_networks;
 

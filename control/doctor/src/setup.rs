@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use config::{Config, Firewall, Io, OUTSIDE, Outside, Seed, Transport};
+use config::{Config, ConfigFile, Firewall, Io, OUTSIDE, Outside, Seed, Transport};
 use hostnet::routes::{self, Candidate, Conflict};
 use ipnet::IpNet;
-use model::{Desired, Inventory, Model, PlanError, Underlay};
+use model::{Desired, GuestStates, Inventory, Model, PlanError, Underlay};
 use netdev::netlink::{self, Netlink};
 use netdev::netns::Netns;
 use schemars::JsonSchema;
@@ -301,10 +301,14 @@ pub fn assumed_config() -> Config {
 /// Plans `config` as a first start on this host would, without opening the state store. Returns all
 /// errors that would keep the daemon from starting.
 pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
-    let underlay = config.underlay.as_ref().map(|underlay| choose(underlay, None, None));
-    let config = &Config { underlay, ..config.clone() };
-    let (mut desired, mut skipped) = Desired::new(config, &[]);
-    desired.lead_out(&config.outside, &mut skipped);
+    plan_file(config.clone().into())
+}
+
+/// Like [`plan`], with all keys of the file.
+pub fn plan_file(mut file: ConfigFile) -> Result<Model, Vec<PlanError>> {
+    file.config.underlay = file.config.underlay.map(|underlay| choose(&underlay, None, None));
+    let (mut desired, mut skipped) = Desired::of_file(&file, &[], &GuestStates::default(), None);
+    desired.lead_out(&file.config.outside, &mut skipped);
     desired.leave_out(base::host_listeners::ports());
     let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
     Ok(Inventory::default().plan_over(&desired, &link, Duration::ZERO)?.next.model().clone())
@@ -341,6 +345,15 @@ const ASSUMED_SUBNET: &str = "10.0.9.0/24";
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn guests_tap_need_not_exist_before_the_first_start() {
+        let toml = "[[network]]\nname = 'n'\ndriver = 'vlan'\nvlan = 7\n[[port]]\nname = 'vm'\nnetwork = 'n'\nkind = 'guest'";
+        let file = ConfigFile::parse(toml, "test").unwrap();
+        let setup =
+            Setup::predicted(&file.config, &plan_file(file.clone()).unwrap(), false).unwrap();
+        assert_eq!(setup.devices.into_iter().find_map(|device| device.problem), None);
+    }
 
     #[test]
     fn af_xdp_underlay_reports_the_traffic_that_bypasses_the_firewall() {

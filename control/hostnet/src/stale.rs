@@ -2,13 +2,15 @@
 //! packet, so a UDP flow that never pauses would otherwise keep the old decision for ever.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 
 use config::GatewayMode;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
+use netdev::netlink::Netlink;
 use netdev::netlink::conntrack::{Entry, Selection};
 use netdev::netlink::nftables::status;
+use netdev::netlink::route::NoRoute;
 
 use crate::{Forward, Networks, Setup};
 
@@ -178,10 +180,15 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 }
 
-/// Returns a predicate for the host's own addresses. It tests by `bind`, and caches the result.
+/// Returns a predicate for the host's own addresses. It looks up their routes, and caches the result.
 pub(crate) fn local_address_test() -> impl FnMut(IpAddr) -> bool {
     let mut cache = HashMap::new();
-    move |address| *cache.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
+    move |address| *cache.entry(address).or_insert_with(|| is_local(address))
+}
+
+fn is_local(address: IpAddr) -> bool {
+    let route = Netlink::open().and_then(|mut netlink| netlink.route(address, None));
+    matches!(route, Ok(Err(NoRoute::Local | NoRoute::Group)))
 }
 
 #[cfg(test)]
@@ -190,6 +197,16 @@ mod tests {
     use crate::{Publication, RoutedSubnet};
 
     const DNAT_IP: [u8; 4] = [240, 0, 0, 0];
+
+    #[test]
+    fn foreign_address_is_not_local_where_programs_may_bind_it() {
+        let check = || {
+            Netlink::open().unwrap().set_up(1).unwrap();
+            std::fs::write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1").unwrap();
+            ["127.0.0.1", "192.0.2.7"].map(|address| is_local(address.parse().unwrap()))
+        };
+        assert_eq!(netdev::netns::isolated(check).unwrap(), [true, false]);
+    }
 
     fn publication(ports: std::ops::RangeInclusive<u16>) -> Publication {
         Publication { protocol: protocol::UDP, ports, address: None, targets: vec![DNAT_IP.into()] }

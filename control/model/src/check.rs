@@ -183,7 +183,11 @@ fn write_parent(
     uplink: &Uplink,
     networks: &HashMap<SegmentId, &str>,
 ) -> fmt::Result {
-    writeln!(f, "\nparent {}, mtu {}, io {}", uplink.device, uplink.mtu, uplink.io)?;
+    if uplink.device == config::LOCAL_VLANS {
+        writeln!(f, "\nVLANs without a parent")?;
+    } else {
+        writeln!(f, "\nparent {}, mtu {}, io {}", uplink.device, uplink.mtu, uplink.io)?;
+    }
     let mut vlan_labels = Vec::new();
     for (segment, tagging) in uplink.trunk.segments() {
         let name = networks.get(&segment).copied().unwrap_or("trunk only");
@@ -259,6 +263,7 @@ fn describe_attachment(network: &Network) -> String {
         ParentKind::Macvlan if *io == Io::Auto => String::new(),
         ParentKind::Macvlan => format!(" using {io}"),
     };
+    let device = if device == config::LOCAL_VLANS { "this host" } else { device };
     match lan {
         Lan::Untagged => format!("{}, untagged on {device}{mode_note}", network.driver),
         Lan::Vlan(vid) => format!("vlan {vid} of {device}{mode_note}"),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use api::{DoctorInput, ProbedPaths};
 use client::Client;
-use config::Config;
+use config::ConfigFile;
 use doctor::{Check, Daemon, Node, Report, Setup, SpoofingEndpoint, Status};
 use hyper::Method;
 use protocols::path_probe::{self, PathResult};
@@ -43,16 +43,17 @@ fn load_setup(
     };
     let path = file.unwrap_or(Path::new(CONFIG_PATH));
     let file_check = Check::new("config", path.display());
-    let (config, file_check, is_assumed) = match std::fs::File::open(path) {
+    let (contents, file_check, is_assumed) = match std::fs::File::open(path) {
         Err(error) if file.is_none() => {
             let reason = format!("{error}; assuming defaults and the default route's device");
-            (doctor::assumed_config(), file_check.skip(reason), true)
+            (doctor::assumed_config().into(), file_check.skip(reason), true)
         }
         _ => {
             let detail = "valid; objects created at run time are checked only while heddle runs";
-            (Config::load(path)?, file_check.ok(detail), false)
+            (ConfigFile::load(path)?, file_check.ok(detail), false)
         }
     };
+    let config = contents.config.clone();
     let (api, error) = match is_not_running(&error) && !is_assumed && config.host.api != api {
         true => match query_daemon(&config.host.api, checks) {
             Ok(input) => return Ok(input),
@@ -61,7 +62,7 @@ fn load_setup(
         false => (api, error),
     };
     checks.push(check_unavailable_daemon(api, &error));
-    let model = match doctor::plan(&config) {
+    let model = match doctor::plan_file(contents) {
         Ok(model) => model,
         Err(errors) => {
             let fix = "correct the file; heddle does not start with it on this host";
@@ -70,6 +71,7 @@ fn load_setup(
         }
     };
     checks.push(file_check);
+    checks.extend(doctor::check_bridge_acls(&model));
     checks.extend(check_node(Ok(Node::new(&config.host, None))));
     let daemon_state = match is_not_running(&error) {
         true => Daemon::Stopped(path_probe::Path::all(&model)),

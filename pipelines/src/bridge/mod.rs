@@ -201,7 +201,7 @@ pub fn pass<T: Trace>(
 }
 
 /// Whether a flood sends a copy of the packet to `port`.
-#[inline]
+#[inline(always)]
 pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
     let is_unrestricted = !to.any(from) && !to.has(Features::BLOCKED) && !from.has(Features::CARD);
@@ -209,7 +209,7 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
         && (is_unrestricted || passes_restrictions(tables, port, [to, from], packet))
 }
 
-#[inline]
+#[inline(never)]
 fn passes_restrictions(
     tables: &Tables,
     port: PortId,

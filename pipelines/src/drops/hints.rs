@@ -11,7 +11,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         NO_QUEUE => {
             "The egress port must be active: `heddle show ports` shows what it is waiting for."
         }
-        PORT_FULL => "Speed up the receiver, or reduce the sending rate.",
+        PORT_FULL => {
+            "Speed up the receiver, or reduce the sending rate. A guest that is not running also causes this."
+        }
         PORT_FAILED => "Bring the egress device up, with an MTU that fits the packet.",
         BAD_OFFLOAD => {
             "The sender's driver must set valid offload metadata; `ethtool -K` turns its offloads off."

@@ -16,8 +16,8 @@ use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
 const SUBNET: &str = "--subnet 10.0.9.0/24";
-/// The time that 0.95 of the bridge's rate takes.
-const TIME_RATIO_TARGET: f64 = 1.0 / 0.95;
+/// A rate of 0.95 of the bridge's.
+const TIME_RATIO_TARGET: f64 = 1.052;
 const MIGRATION_TARGET_MS: f64 = 1000.0;
 /// The subjects alternate in slices of this length, so that other load affects both alike.
 const SLICE: Duration = Duration::from_millis(200);

@@ -24,11 +24,7 @@ const CHANGES: [(&str, Option<f64>); 5] = [
 ];
 
 pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()> {
-    for (name, host) in [("kernel", HostKind::Kernel), ("heddle", HostKind::Heddle)] {
-        let queues = server::measure_queue_use(&rig.lab, rig.heddle, host)?;
-        let share = 100.0 * queues.reordered as f64 / queues.segments.max(1) as f64;
-        results.add(&format!("32 queues, {name}"), ("reordered", "%"), share, None);
-    }
+    measure_reordering(rig, results)?;
     // The empty host is first, because all namespaces share the buckets of the conntrack table.
     let on_empty = time_changes(rig, &start_host(rig, "empty", 1, WORKERS_TOML, None)?)?;
     let hosts = start_host(rig, "server", CONTAINERS, WORKERS_TOML, None)?;
@@ -42,6 +38,23 @@ pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()
             server.div_duration_f64(empty),
             target,
         );
+    }
+    Ok(())
+}
+
+/// One round reorders only a few segments, so the counts of several are added.
+fn measure_reordering(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()> {
+    let mut subjects = [("kernel", HostKind::Kernel, 0, 0), ("heddle", HostKind::Heddle, 0, 0)];
+    for _ in 0..if results.is_quick { 1 } else { ROUNDS } {
+        for (_, host, reordered, segments) in &mut subjects {
+            let queues = server::measure_queue_use(&rig.lab, rig.heddle, *host)?;
+            *reordered += queues.reordered;
+            *segments += queues.segments;
+        }
+    }
+    for (name, _, reordered, segments) in subjects {
+        let share = 100.0 * reordered as f64 / segments.max(1) as f64;
+        results.add(&format!("32 queues, {name}"), ("reordered", "%"), share, None);
     }
     Ok(())
 }
