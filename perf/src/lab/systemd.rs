@@ -16,6 +16,15 @@ use super::{Error, Result, process, write_file};
 const UNIT: &str = include_str!("../../../packaging/heddle.service");
 /// The binary's path in the container, whose `/usr` is read-only.
 const BINARY: &str = "/heddle";
+/// Mounts the BPF file system, which flow offload needs and which systemd leaves out in a container.
+const INIT_SCRIPT: &str = "
+    if [ ! -d /sys/fs/bpf ]; then
+        mount -o remount,rw /sys
+        mkdir /sys/fs/bpf
+        mount -o remount,ro /sys
+    fi
+    mount -t bpf bpf /sys/fs/bpf
+    exec /lib/systemd/systemd --unit=heddle.service";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running systemd whose only service is heddle. Dropping it kills both.
@@ -94,7 +103,7 @@ fn nspawn_command(lab: &Lab, root: &Path, heddle: &Path) -> Command {
     command.args(["--capability=all", "--bind-ro=/usr", "--bind=/dev/net/tun", "--bind", RUN_DIR]);
     command.arg("--bind").arg(lab.directory()).arg("--directory").arg(root);
     command.arg(format!("--bind-ro={}:{BINARY}", heddle.display()));
-    command.args(["--", "/lib/systemd/systemd", "--unit=heddle.service"]);
+    command.args(["--", "/bin/sh", "-ec", INIT_SCRIPT]);
     command
 }
 

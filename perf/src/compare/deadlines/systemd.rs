@@ -9,11 +9,11 @@ use super::Results;
 use super::probe::Probe;
 use super::rig::{Rig, in_netns};
 use super::server::start_host;
-use crate::lab::Result;
 use crate::lab::overlay::{Encryption, Family, Topology, WEB};
 use crate::lab::server::{CONTAINERS, WORKERS_TOML};
 use crate::lab::switch::Switch;
 use crate::lab::systemd::Systemd;
+use crate::lab::{Error, Result};
 
 const LONG_STOP: Duration = Duration::from_secs(600);
 /// Longer than the lease of offloaded flows.
@@ -105,6 +105,9 @@ impl<'a> LargeHost<'a> {
         let systemd = Systemd::boot(&rig.lab, hosts.host(0), rig.heddle, &configuration)?;
         let host = Self { rig, systemd, hosts };
         host.wait_until_ready()?;
+        if let Some(reason) = rig.show(host.hosts.api(0), "flows")?["unavailable"].as_str() {
+            return Err(Error::Shown(format!("flow offload is unavailable: {reason}")));
+        }
         rig.time_to_reach(&host.hosts.pair(0, CONTAINERS, Family::V4))?;
         Ok(host)
     }
