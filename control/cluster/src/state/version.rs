@@ -13,7 +13,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
-//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; the network keys `swarm` and `swarm_subnet` |
+//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; the network keys `swarm`, `swarm_subnet`, `peers` and `learning` |
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 
-/// The version since which hosts know the keys `swarm` and `swarm_subnet`. An older host cannot join a network that has one.
-pub const SWARM_KEYS_VERSION: u32 = 3;
+/// The version since which hosts know the keys `swarm`, `swarm_subnet`, `peers` and `learning`. An older host cannot join a network that has one.
+pub const NETWORK_KEYS_VERSION: u32 = 3;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
@@ -56,8 +56,8 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
-    if sets_swarm_keys(op) {
-        return SWARM_KEYS_VERSION;
+    if sets_version_3_keys(op) {
+        return NETWORK_KEYS_VERSION;
     }
     if let Some(change) = CatalogChange::from_request(op) {
         return change.min_version();
@@ -75,18 +75,27 @@ fn min_version_for_op(op: &AllocRequest) -> u32 {
     }
 }
 
-fn sets_swarm_keys(op: &AllocRequest) -> bool {
+fn sets_version_3_keys(op: &AllocRequest) -> bool {
     match (CatalogChange::from_request(op), op) {
-        (Some(CatalogChange::UpdateNetwork { settings, .. }), _) => has_swarm_keys(&settings),
-        (None, AllocRequest::CreateNetwork { settings, .. }) => has_swarm_keys(settings),
+        (Some(CatalogChange::UpdateNetwork { settings, .. }), _) => has_version_3_keys(&settings),
+        (None, AllocRequest::CreateNetwork { settings, .. }) => has_version_3_keys(settings),
         _ => false,
     }
 }
 
-/// Whether a network's settings, as JSON text, have a key that needs [`SWARM_KEYS_VERSION`].
-pub fn has_swarm_keys(settings: &str) -> bool {
+/// Whether a network's settings, as JSON text, have a key that needs [`NETWORK_KEYS_VERSION`].
+pub fn has_version_3_keys(settings: &str) -> bool {
+    has_swarm_keys(settings) || has_any_key(settings, &["peers", "learning"])
+}
+
+/// Whether a network's settings, as JSON text, tie it to a swarm.
+pub(crate) fn has_swarm_keys(settings: &str) -> bool {
+    has_any_key(settings, &["swarm", "swarm_subnet"])
+}
+
+fn has_any_key(settings: &str, keys: &[&str]) -> bool {
     let settings: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
-    ["swarm", "swarm_subnet"].iter().any(|key| settings.get(key).is_some())
+    keys.iter().any(|key| settings.get(key).is_some())
 }
 
 fn min_version_for_change(change: &Change) -> u32 {

@@ -3,7 +3,7 @@
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::state::catalog::CatalogChange;
 use cluster::state::permissions::FixedKeys;
-use cluster::state::version::{SWARM_KEYS_VERSION, has_swarm_keys};
+use cluster::state::version::{NETWORK_KEYS_VERSION, has_version_3_keys};
 use model::Stored;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ impl ClusterState {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let (settings, expected) = (new_body.to_string(), shared.catalog_revision(kind, name));
-        if has_swarm_keys(&settings) && !shared.has_protocol(SWARM_KEYS_VERSION) {
+        if has_version_3_keys(&settings) && !shared.has_protocol(NETWORK_KEYS_VERSION) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         local.check_plan(self, kind, name, Stored::Network(new_body))?;
