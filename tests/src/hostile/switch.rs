@@ -32,7 +32,7 @@ use pipelines::tables::services::{Backend, Listener, Service, Services, Settings
 use pipelines::tables::snat::KernelEgress;
 use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
-use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables, Unknown};
+use pipelines::tables::{self, Bars, Features, Identity, Port, Role, Segment, Tables, Unknown};
 use rtrb::{Consumer, RingBuffer};
 
 use super::templates::{CLIENT_V4, PEER_V4};
@@ -394,6 +394,7 @@ fn build_tables() -> Tables {
     }
     add_overlay(&mut tables);
     add_egress(&mut tables);
+    add_features(&mut tables);
     let client_key =
         Neighbor { segment: SegmentId(1), address: IpAddr::from(OVER_LIMIT_CLIENT).into() };
     tables.crowding = Arc::new(vec![client_key]);
@@ -408,6 +409,18 @@ fn build_tables() -> Tables {
         tables.ports.row_mut(port).policy = Some(Arc::new(policy));
     }
     tables
+}
+
+/// Makes the first endpoint a guest and the trunks cards, and blocks one port.
+fn add_features(tables: &mut Tables) {
+    let guest =
+        Features::GUEST.or(Features::DHCP_SNOOPING).or(Features::IPV6_SERVER).or(Features::MOVABLE);
+    for (port, features) in
+        [(0, guest), (3, Features::BLOCKED), (8, Features::CARD), (9, Features::CARD)]
+    {
+        let row = tables.ports.row_mut(port);
+        row.bars = row.bars.with(features, true);
+    }
 }
 
 /// Enables routing in the first two networks, with egress through the second one, also for its own traffic.

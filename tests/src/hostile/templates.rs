@@ -38,7 +38,18 @@ pub(super) fn local_frames() -> Vec<Template> {
     templates.extend(without_offload(&[arp_frames(), neighbour_discovery(), extension_headers()]));
     templates.extend([mac(1).0, mac(2).0, [0xff; 6]].into_iter().flat_map(gso_packets));
     templates.extend(without_offload(&[other_ethertypes(), egress_frames(), multicast_frames()]));
+    templates.extend(without_offload(&[dhcp_frames()]));
     templates
+}
+
+/// A broadcast to DHCP servers and one to clients, with the first endpoint as the client.
+fn dhcp_frames() -> Vec<Vec<u8>> {
+    let message = [&[0; 28][..], &mac(0).0].concat();
+    let to_port = |port| {
+        let udp = ethernet([0xff; 6]).ipv4([0; 4], [0xff; 4], 64).udp(68, port);
+        build(|frame| udp.write(frame, &message))
+    };
+    [67, 68].map(to_port).into()
 }
 
 fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
