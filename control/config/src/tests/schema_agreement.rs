@@ -119,7 +119,7 @@ user    = "qemu"
 group   = "kvm"
 queues  = 2
 movable = true
-standby = true
+standby = false
 
 [[service]]
 name       = "front"
