@@ -30,6 +30,8 @@ const DEPARTURE_TIME: Duration = Duration::from_millis(250);
 /// A hypervisor repeats its announcement for about this long.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
+/// The age of the arrival of a guest that has never migrated, so that a migration in progress counts as later.
+const INITIAL_AGE: Duration = Duration::from_secs(3600);
 /// A notice that has waited in a queue makes its arrival seem later, by at most this much.
 const MAX_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
@@ -48,7 +50,7 @@ impl Daemon {
             return None;
         }
         if attachment.guest.is_standby || age > ANNOUNCEMENT_TIME {
-            self.take_guest(attachment)?;
+            self.take_guest(attachment, Duration::ZERO)?;
         }
         self.send_to_lan(&attachment.network, &rarp(attachment.guest.mac));
         Some(())
@@ -65,15 +67,15 @@ impl Daemon {
                 .entry(attachment.name().to_owned())
                 .or_insert_with(Instant::now);
         } else if self.is_attached(attachment) {
-            self.take_guest(attachment);
+            self.take_guest(attachment, INITIAL_AGE);
         }
     }
 
-    fn take_guest(&mut self, attachment: &Attachment) -> Option<()> {
+    fn take_guest(&mut self, attachment: &Attachment, age: Duration) -> Option<()> {
         let Attachment { guest, network, .. } = attachment;
         let mut state = self.state_of(attachment);
         state.location = Some(Location::Here);
-        state.arrived = since_epoch();
+        state.arrived = since_epoch().saturating_sub(age);
         let objects = self.cluster.objects_without_guest(&self.local, network, guest.mac);
         self.change_guest_state(network, guest.mac, state, objects)?;
         self.guests.next_notices.insert(attachment.name().to_owned(), Instant::now());

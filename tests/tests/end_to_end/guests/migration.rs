@@ -157,6 +157,23 @@ fn delayed_notice_of_an_earlier_arrival_does_not_undo_a_move() {
     assert_eq!(testbed.log_of(&hosts.hosts[0]).matches("guest has left").count(), 1);
 }
 
+/// During a live migration, both hypervisors have their TAP open.
+#[test]
+fn open_tap_on_the_old_host_does_not_undo_a_first_move() {
+    let testbed = Testbed::empty();
+    let mut hosts = Hosts::with_network(&testbed, Fabric::Lan, 2, SUBNET);
+    hosts.create_port(0, MOVER, "--network vms");
+    hosts.prepare_move("vm10", 0, 1).unwrap();
+    hosts.kill(0);
+    let taps = [0, 1].map(|host| Tap::open(&hosts.hosts[host], "hdv-vm10").unwrap());
+    taps[1].announce(mac(MOVER)).unwrap();
+    // By then, the notices of the new host are seconds apart.
+    thread::sleep(Duration::from_secs(5));
+    hosts.site.start_heddle(0).unwrap();
+    hosts.on(0).wait_for_text("ports", "standby");
+    assert!(!testbed.log_of(&hosts.hosts[1]).contains("guest has left"));
+}
+
 #[test]
 fn guest_of_two_configuration_files_stays_moved_after_a_reload() {
     let testbed = Testbed::empty();
