@@ -167,7 +167,8 @@ impl Switch {
             }
             Change::EndpointChanged { old, new } => {
                 self.ports.put_endpoint(&self.plane, &self.alias_prefix, model, new)?;
-                if old.mac != new.mac {
+                // Not at an arrival: the flush is deferred, and would remove the addresses of the guest's first frames.
+                if old.mac != new.mac && model.is_standby(&new.spec.name) {
                     self.plane.mac_table.schedule_flush(new.id);
                 }
             }

@@ -52,7 +52,13 @@ impl Daemon {
         if attachment.guest.is_standby || age > ANNOUNCEMENT_TIME {
             self.take_guest(attachment, Duration::ZERO)?;
         }
-        self.send_to_lan(&attachment.network, &rarp(attachment.guest.mac));
+        // Switches, and peers that learn, need a frame of the guest. It is not repeated, since the guest may move again.
+        let announcement = rarp(attachment.guest.mac);
+        if attachment.network.spec.anti_spoof {
+            self.send_to_lan(&attachment.network, &announcement);
+        } else {
+            self.send_to_hosts(&attachment.network, &announcement);
+        }
         Some(())
     }
 
@@ -99,10 +105,6 @@ impl Daemon {
                 &Notice::Location { mac: attachment.guest.mac.0, age, arrived: state.arrived },
             );
             self.send_lease(&attachment);
-            // A peer that is not heddle learns the location only from a frame of the guest.
-            if age < ANNOUNCEMENT_TIME && !attachment.network.spec.anti_spoof {
-                self.send_to_hosts(&attachment.network, &rarp(attachment.guest.mac));
-            }
             let interval = (age / 2).clamp(MIN_NOTICE_INTERVAL, MAX_NOTICE_INTERVAL);
             self.guests.next_notices.insert(name, now + interval);
         }
