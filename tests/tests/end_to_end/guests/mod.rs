@@ -32,6 +32,9 @@ impl<'a> Hosts<'a> {
     fn with_network(testbed: &'a Testbed<()>, fabric: Fabric, count: usize, flags: &str) -> Self {
         let hosts = Self::start(testbed, fabric, count);
         hosts.create_network(flags).unwrap();
+        wait_until("every host has the network", || {
+            (0..count).all(|host| hosts.run(host, "network inspect vms").is_ok())
+        });
         hosts
     }
 

@@ -23,6 +23,8 @@ struct Run<'a> {
     worlds: [Box<dyn World + 'a>; 2],
     /// The host of each running station, by its number.
     running: BTreeMap<u8, usize>,
+    /// The first frame after each station's last start. An earlier one may still have been on its way to that host.
+    first_frames: BTreeMap<u8, usize>,
     /// The station that has each VLAN's virtual MAC address.
     masters: BTreeMap<u16, u8>,
     /// For each frame that has been sent, what each world has delivered.
@@ -54,6 +56,7 @@ impl Run<'_> {
     fn start_station(&mut self, station: &Station, host: usize) {
         self.worlds.iter_mut().for_each(|world| world.attach(station, host));
         self.running.insert(station.number, host);
+        self.first_frames.insert(station.number, self.deliveries.len());
         for vlan in &station.vlans {
             self.announce(station.number, *vlan, addresses(station.number));
         }
@@ -162,8 +165,9 @@ impl Run<'_> {
         for (index, world) in self.worlds.iter_mut().enumerate() {
             for delivery in world.take_deliveries() {
                 let (rest, number) = delivery.2.split_last_chunk().unwrap();
-                if rest.ends_with(MARK) {
-                    let deliveries = &mut self.deliveries[usize::from_be_bytes(*number)][index];
+                let number = usize::from_be_bytes(*number);
+                if rest.ends_with(MARK) && number >= self.first_frames[&delivery.0] {
+                    let deliveries = &mut self.deliveries[number][index];
                     deliveries.push(delivery);
                     deliveries.sort();
                 }
@@ -204,6 +208,7 @@ fn compare(fabric: Fabric, anti_spoof: bool) {
             layout,
             random,
             running: BTreeMap::new(),
+            first_frames: BTreeMap::new(),
             masters: BTreeMap::new(),
             deliveries: Vec::new(),
             checked: Vec::new(),
