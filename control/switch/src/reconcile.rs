@@ -61,13 +61,16 @@ impl Switch {
     /// because a link event has changed the underlay's device.
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
-        let events = self.ports.reconcile(&self.plane)?;
+        let (events, opened) = self.ports.reconcile(&self.plane)?;
         let has_link_events = !events.is_empty();
         self.path_watcher.has_link_events |= has_link_events;
         self.reconcile_isolation(&events);
         let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
         self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
         self.update_link_states()?;
+        // Until here, offloaded flows still led to the devices that these ports had before.
+        self.ports.raise(&self.plane, &opened);
+        self.ports.store_queues(&self.plane);
         self.plane.sweep_flows();
         self.host_updater().maintain()?;
         let model = self.inventory.model();

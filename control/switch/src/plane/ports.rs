@@ -256,16 +256,29 @@ impl Ports {
     /// Reconciles all ports with containers and devices that have appeared, disappeared or been
     /// replaced. Returns whether the host's namespace had link events.
     pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
-        Ok(!self.reconcile(plane)?.is_empty())
+        let (events, opened) = self.reconcile(plane)?;
+        self.raise(plane, &opened);
+        self.store_queues(plane);
+        Ok(!events.is_empty())
     }
 
-    /// Like [`Ports::look_after`], but returns the link events.
-    pub(crate) fn reconcile(&mut self, plane: &Plane) -> Result<LinkEvents, WorkerError> {
+    /// Like [`Ports::look_after`], but returns the link events and the ports that it has opened. The caller raises their carriers and
+    /// stores their queues.
+    pub(crate) fn reconcile(
+        &mut self,
+        plane: &Plane,
+    ) -> Result<(LinkEvents, Vec<PortId>), WorkerError> {
         self.orphan_devices.retain(|location| super::device::remove_device(location).is_err());
         let events = plane.resources.poll_links();
-        self.ports.values_mut().try_for_each(|port| port.reconcile(plane, &events))?;
-        self.store_queues(plane);
-        Ok(events.host_netns)
+        let mut opened = Vec::new();
+        for port in self.ports.values_mut() {
+            port.reconcile(plane, &events)?;
+            if port.is_due(&events) {
+                port.reopen(plane)?;
+                opened.extend(port.served().map(|_| port.id()));
+            }
+        }
+        Ok((events.host_netns, opened))
     }
 }
 

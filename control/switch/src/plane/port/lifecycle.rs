@@ -60,13 +60,17 @@ impl Port {
 
     /// Tries to open a closed port, and raises its carrier.
     pub(in crate::plane) fn retry(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        self.reopen(plane)?;
+        carrier::raise_carriers(&plane.resources, &[self]);
+        Ok(())
+    }
+
+    /// Tries to open a closed port, and logs the outcome. The carrier of a new device stays down.
+    pub(in crate::plane) fn reopen(&mut self, plane: &Plane) -> Result<(), WorkerError> {
         let old_reason = self.reason().map(str::to_owned);
         self.open(plane)?;
         match self.reason() {
-            None => {
-                carrier::raise_carriers(&plane.resources, &[self]);
-                tracing::info!(port = self.name(), "device is available");
-            }
+            None => tracing::info!(port = self.name(), "device is available"),
             Some(reason) if old_reason.as_deref() != Some(reason) => {
                 tracing::warn!(port = self.name(), reason, "waiting for its device");
             }
@@ -118,7 +122,7 @@ impl Port {
         Ok(())
     }
 
-    /// Closes, rebinds or opens the port after changes of its device or namespace.
+    /// Closes or rebinds the port after changes of its device or namespace.
     pub(in crate::plane) fn reconcile(
         &mut self,
         plane: &Plane,
@@ -135,13 +139,18 @@ impl Port {
         if had_carrier && !self.has_carrier() {
             plane.mac_table.schedule_flush(self.id());
         }
-        self.refresh(plane)?;
-        let Device::Waiting { netns, tried, missing, .. } = &self.device else { return Ok(()) };
+        self.refresh(plane)
+    }
+
+    /// Whether the port is closed, and the next attempt to open it is due.
+    pub(in crate::plane) fn is_due(&self, events: &PortLinkEvents) -> bool {
+        let Device::Waiting { netns, tried, missing, .. } = &self.device else { return false };
+        let current_netns = self.spec.netns();
         let link_events = self.spec.host_device().map(|device| device.link_events(events));
         let may_have_appeared = *missing && link_events.is_some_and(|events| !events.is_empty());
         let is_due =
             *netns != current_netns || tried.elapsed() >= RETRY_INTERVAL || may_have_appeared;
-        if current_netns.is_some() && is_due { self.retry(plane) } else { Ok(()) }
+        current_netns.is_some() && is_due
     }
 
     /// Binds sockets to the device's current queues. The XDP program stays attached meanwhile: detaching
