@@ -223,8 +223,14 @@ impl LocalNode {
         self.member_rpc.trust.set_members(view.identities());
         let first_index = self.member_rpc.trust.epoch().first_log_index();
         self.announced_manager.take_if(|_| view.revision >= first_index);
+        let has_new_member =
+            view.members.keys().any(|host| !self.credentials.view.members.contains_key(host));
         self.credentials.view = view;
         self.needs_saving = true;
+        // After a crash, the daemon awaits the records of the stored members only, and refuses what it does not know.
+        if has_new_member {
+            self.store_changes();
+        }
         let hosts = self.peer_addresses();
         self.liveness.retain(|host, state| *state == Liveness::Alive || hosts.contains_key(host));
         self.tasks.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
