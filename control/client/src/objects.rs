@@ -95,9 +95,17 @@ pub struct NetworkSummary {
 #[derive(Debug, Deserialize)]
 struct Subnet {
     prefix: IpNet,
+    host_route: Option<String>,
 }
 
 impl NetworkSummary {
+    /// The subnets that the host should have a route to but has none, each with the reason.
+    pub fn missing_routes(&self) -> impl Iterator<Item = (IpNet, &str)> {
+        self.subnets.iter().filter_map(|subnet| {
+            Some((subnet.prefix, subnet.host_route.as_ref()?.strip_prefix("no: ")?))
+        })
+    }
+
     /// Whether one of its subnets overlaps `other`.
     pub fn overlaps(&self, other: &IpNet) -> bool {
         let mut prefixes = self.subnets.iter().map(|subnet| &subnet.prefix);
@@ -201,6 +209,34 @@ pub struct Endpoint {
     /// The endpoint's addresses, with the prefix lengths of their subnets.
     #[serde(deserialize_with = "prefixes")]
     pub address: Vec<IpNet>,
+}
+
+/// The settings of an endpoint, as far as they locate its device.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EndpointDetails {
+    /// The name of the endpoint's network.
+    pub network: String,
+    /// The device's name.
+    pub device: Option<String>,
+    /// The device's network namespace.
+    pub netns: Option<String>,
+    /// The endpoint's addresses.
+    #[serde(flatten)]
+    pub addresses: Endpoint,
+}
+
+/// A change of an endpoint. What is empty stays as it is.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct EndpointPatch {
+    /// The MAC address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// Rate limits by direction, `ingress` or `egress`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<&'static str, RateLimit>,
 }
 
 /// The run-time state of an endpoint.

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::objects::{
-    ClusterMember, ClusterRole, Endpoint, EndpointSpec, Keys, Network, NetworkSummary, Port,
-    Service, ServiceSpec,
+    ClusterMember, ClusterRole, Endpoint, EndpointDetails, EndpointPatch, EndpointSpec, Keys,
+    Network, NetworkSummary, Port, Service, ServiceSpec,
 };
 use crate::{AsyncClient, Error};
 
@@ -112,6 +112,18 @@ impl AsyncClient {
     /// Looks up an endpoint.
     pub async fn endpoint(&self, name: &str) -> Result<Option<Endpoint>, Error> {
         self.get_optional(&format!("/v1/endpoints/{name}")).await
+    }
+
+    /// Looks up an endpoint with the location of its device.
+    pub async fn endpoint_details(&self, name: &str) -> Result<Option<EndpointDetails>, Error> {
+        self.get_optional(&format!("/v1/endpoints/{name}")).await
+    }
+
+    /// Changes an endpoint.
+    pub async fn update_endpoint(&self, name: &str, patch: &EndpointPatch) -> Result<(), Error> {
+        self.call(Method::PATCH, &format!("/v1/endpoints/{name}"), Some(&json!(patch)))
+            .await
+            .map(drop)
     }
 
     /// Creates an endpoint.

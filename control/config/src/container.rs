@@ -7,7 +7,9 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 
 /// The prefix of the names of Podman's endpoints.
 pub const PODMAN_PREFIX: &str = "podman-";
-const PLUGIN_PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
+/// The prefix of the names of the CNI plug-in's endpoints.
+pub const CNI_PREFIX: &str = "cni-";
+const PLUGIN_PREFIXES: [&str; 3] = [CNI_PREFIX, "docker-", PODMAN_PREFIX];
 /// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
 const MIN_HEX_ID_LEN: usize = 12;
 /// The suffix of a Kubernetes pod's DNS alias. Without it, `NAME.NAMESPACE` could shadow a public domain.
@@ -47,13 +49,32 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     Some(alias).filter(|alias| is_name(alias))
 }
 
+/// Whether the CNI or the Podman plug-in has created an endpoint. Such an endpoint ends with its network namespace.
+pub fn is_attachment(endpoint: &str) -> bool {
+    is_generated(endpoint, &[CNI_PREFIX, PODMAN_PREFIX])
+}
+
+fn is_generated(endpoint: &str, prefixes: &[&str]) -> bool {
+    let id = endpoint.rsplit('-').next().unwrap_or_default();
+    prefixes.iter().any(|prefix| endpoint.starts_with(prefix))
+        && id.len() >= MIN_HEX_ID_LEN
+        && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// A runtime's name as that of a heddle object: one that is too long is cut, and ends in its hash.
+pub fn shortened(name: &str) -> String {
+    if name.len() <= MAX_NAME_LEN {
+        return name.to_owned();
+    }
+    let hash = format!("-{:016x}", fnv1a(name.bytes()));
+    name.chars().take(MAX_NAME_LEN - hash.len()).chain(hash.chars()).collect()
+}
+
 /// The container name that a plug-in has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
-    let container_id = endpoint.rsplit('-').next()?;
-    let is_generated = PLUGIN_PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
-        && container_id.len() >= MIN_HEX_ID_LEN
-        && container_id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let alias = aliases.first().filter(|alias| is_generated && !is_label(alias))?;
+    let alias = aliases
+        .first()
+        .filter(|alias| is_generated(endpoint, &PLUGIN_PREFIXES) && !is_label(alias))?;
     let pod = alias.strip_suffix(POD_SUFFIX).and_then(|pod| pod.rsplit_once('.'));
     Some(pod.map_or_else(|| alias.clone(), |(name, namespace)| format!("{namespace}/{name}")))
 }

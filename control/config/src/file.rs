@@ -69,6 +69,8 @@ pub struct ConfigFile {
     pub guests: Vec<Guest>,
     /// `host.route_swarm_subnets`.
     pub routes_swarm_subnets: bool,
+    /// `host.last_drop_is_policy`.
+    pub last_drop_is_policy: bool,
 }
 
 keys! {
@@ -124,7 +126,13 @@ impl Config {
 
 impl From<Config> for ConfigFile {
     fn from(config: Config) -> Self {
-        Self { config, routings: Routings::new(), guests: Vec::new(), routes_swarm_subnets: true }
+        Self {
+            config,
+            routings: Routings::new(),
+            guests: Vec::new(),
+            routes_swarm_subnets: true,
+            last_drop_is_policy: false,
+        }
     }
 }
 
@@ -158,14 +166,18 @@ impl ConfigFile {
             let routings =
                 networks.map(|node| (name_of(node).to_owned(), Routing::from_node(node)));
             let routings = routings.filter(|(_, routing)| *routing != Routing::DEFAULT);
-            let routes_swarm_subnets = root.get("host").and_then(|node| {
-                let read = Host::read_route_swarm_subnets;
-                Fields::read(node, Path::default(), &HOST, &mut Vec::new(), read)
-            });
-            let routes_swarm_subnets = routes_swarm_subnets.unwrap_or(true);
+            let host_flag = |read: fn(&mut Fields<'_>) -> bool| {
+                Fields::read(root.get("host")?, Path::default(), &HOST, &mut Vec::new(), read)
+            };
             let ports = table_list(&root, "port", &mut problems);
             let guests = ports.iter().filter_map(Guest::from_node).collect();
-            return Ok(Self { config, routings: routings.collect(), guests, routes_swarm_subnets });
+            return Ok(Self {
+                config,
+                routings: routings.collect(),
+                guests,
+                routes_swarm_subnets: host_flag(Host::read_route_swarm_subnets).unwrap_or(true),
+                last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),
+            });
         }
         let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
         Err(Report::at(file_name, text, problems.into_iter().map(locate).collect()))

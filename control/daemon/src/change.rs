@@ -17,6 +17,31 @@ use crate::merge_patch::merge;
 use crate::port_conflicts::check_ports;
 use crate::{Daemon, Error, Kind, backends, kind};
 
+/// Refuses an endpoint or a network that would combine an endpoint's rules with `docker_ports`.
+fn check_bypassed_rules(model: &model::Model, object: &model::Stored) -> Result<(), Error> {
+    let find_conflict = || match object {
+        model::Stored::Endpoint(body) => {
+            let port = config::Port::from_json(body.clone()).ok()?;
+            model
+                .routing(&port.network)
+                .port_conflict(&model.networks.get(&port.network)?.spec, &port)
+        }
+        model::Stored::Network(body) => {
+            let network = config::Network::from_json(body.clone()).ok()?;
+            let routing = config::Routing::from_json(body.clone());
+            let mut endpoints = model.endpoints_of(object.name());
+            endpoints.find_map(|endpoint| routing.port_conflict(&network, &endpoint.spec))
+        }
+        _ => None,
+    };
+    match find_conflict() {
+        Some(problem) => {
+            Err(Error::Clash { name: object.name().to_owned(), problem: Box::new(problem) })
+        }
+        None => Ok(()),
+    }
+}
+
 impl Daemon {
     /// Returns an applied object as JSON, with its defaults, allocations and origin. If several remote endpoints in the configuration file
     /// have this name, the first is returned.
@@ -101,6 +126,7 @@ impl Daemon {
             return Err(Error::Exists { kind, name, origin });
         }
         check_ports(self.local.model(), &object)?;
+        check_bypassed_rules(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, &name, Some(object))?;
         tracing::info!(%kind, name, "created");
         log_acl_warnings(self.local.model(), kind, &name);
@@ -121,6 +147,7 @@ impl Daemon {
         }
         let object = kind.to_stored(body);
         check_ports(self.local.model(), &object)?;
+        check_bypassed_rules(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
         log_acl_warnings(self.local.model(), kind, name);

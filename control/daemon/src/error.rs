@@ -59,7 +59,7 @@ pub enum Error {
     #[error(
         "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
          cannot be modified, and its other keys only when all hosts have protocol version 2, or 3 \
-         for `swarm`, `swarm_subnet`, `peers` and `learning`"
+         for the keys that are new in heddle 0.4.0"
     )]
     SharedNetwork(String),
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]

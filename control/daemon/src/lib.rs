@@ -28,6 +28,7 @@
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 #![forbid(unsafe_code)]
 
+mod attachments;
 mod backends;
 mod change;
 mod cluster;

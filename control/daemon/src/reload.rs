@@ -42,10 +42,11 @@ impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let file = ConfigFile::load(&self.config_path)?;
-        let routes_swarm_subnets = file.routes_swarm_subnets;
+        let ConfigFile { routes_swarm_subnets, last_drop_is_policy, .. } = file;
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &file.config);
         let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
+        local.switch.host_network.last_drop_is_policy = last_drop_is_policy;
         local.switch.route_swarm_subnets(routes_swarm_subnets);
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),

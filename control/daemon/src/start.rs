@@ -86,6 +86,15 @@ impl Daemon {
         let (workers, is_cold_start) = (switch.cores().len(), !switch.plane.is_heir());
         switch.manual = StaticSa::load(config, workers)?;
         switch.host_network.routes_swarm_subnets = file.routes_swarm_subnets;
+        switch.host_network.last_drop_is_policy = file.last_drop_is_policy;
+        if is_cold_start {
+            crate::attachments::remove_dead(
+                &mut store,
+                &mut stored,
+                &config.host.state,
+                switch.instance(),
+            );
+        }
         switch.remember(sas, &inherited.mtus);
         let identity = Identity::open(&config.host.state)?;
         let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;

@@ -53,7 +53,7 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             _ => egress.contains(&subnet),
         };
         let used_entries: Vec<_> = entries.iter().filter(is_relevant).cloned().collect();
-        checks.push(check_forwarding(&used_entries, will_add_rules));
+        checks.push(check_forwarding(&report, &used_entries, will_add_rules));
     }
     for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
         let device = host_device_for(setup, daemon, &outside, subnet);
@@ -159,7 +159,7 @@ fn has_global_ipv6(outside: &Outside) -> bool {
 }
 
 /// Reports the worst firewall verdict among the kinds of traffic that the host forwards for one subnet.
-fn check_forwarding(entries: &[Forwarding], will_add_rules: bool) -> Check {
+fn check_forwarding(report: &Report, entries: &[Forwarding], will_add_rules: bool) -> Check {
     let check = Check::new("firewall", entries[0].subnet);
     let outcomes = entries.iter().map(|entry| {
         (if will_add_rules { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
@@ -176,6 +176,12 @@ fn check_forwarding(entries: &[Forwarding], will_add_rules: bool) -> Check {
         }
     };
     match worst_outcome {
+        Some((Outcome::Blocked(rule), traffic)) if report.is_last_drop(rule) => {
+            let advice = "unless that rule ends an allow-list for containers, let heddle put its own rules before it: \
+                          `last_drop_is_policy = true` in [host]";
+            // Before the daemon runs, the rules do not show whether that is set.
+            check.problem(!will_add_rules, format!("{rule} blocks {traffic}"), advice)
+        }
         Some((outcome, traffic)) => check_outcome(check, outcome, traffic, true, ok_detail),
         None => check.ok(ok_detail),
     }

@@ -18,6 +18,8 @@ pub struct Networks {
     pub devices: Vec<NetworkDevice>,
     /// The DNAT targets of each published port range in the [`Setup`].
     pub forwards: Vec<Forward>,
+    /// `host.last_drop_is_policy`.
+    pub last_drop_is_policy: bool,
 }
 
 /// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a port.

@@ -176,7 +176,10 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply for the first packet of a flow.
     fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
         let device = self.networks.device_of(address);
-        device.is_some_and(|device| device.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
+        device.is_some_and(|device| {
+            device.routing.mode(address.is_ipv4()) != GatewayMode::Nat
+                || device.routing.admits_direct_connections()
+        })
     }
 }
 

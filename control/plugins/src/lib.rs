@@ -9,5 +9,6 @@ mod error;
 pub mod fuzz;
 mod network;
 mod publish;
+mod segment;
 
 pub use error::Error;

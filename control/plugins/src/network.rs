@@ -7,6 +7,7 @@ use client::AsyncClient;
 use client::objects::{Keys, Network};
 use ipnet::IpNet;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use thiserror::Error;
 
@@ -23,7 +24,7 @@ pub(crate) struct Mismatch {
 }
 
 /// Sets the gateway addresses of a new network, unless they are already configured. In a network with a parent device they belong to the
-/// LAN's routers, and become reserved addresses instead.
+/// LAN's routers, and become reserved addresses instead, as they do in the subnets of `no_gateway`.
 pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
         let family_gateways: Vec<_> =
@@ -31,7 +32,9 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
         let Some(first) = family_gateways.first().filter(|_| !network.contains_key(key)) else {
             continue;
         };
-        if !network.contains_key("parent") {
+        let without_gateway: Vec<IpNet> = list(network, "no_gateway");
+        let is_foreign = without_gateway.iter().any(|subnet| subnet.contains(*first));
+        if !network.contains_key("parent") && !is_foreign {
             network.insert(key.to_owned(), json!(family_gateways));
         } else if let Value::Object(reserved) = network.entry("reserved").or_insert(json!({})) {
             reserved.entry(router).or_insert(json!(first));
@@ -63,6 +66,21 @@ pub(crate) async fn prefer_offload(
     }
     keys.entry("prefer_offload").or_insert(true.into());
     Ok(())
+}
+
+/// The valid entries of a key that takes one value or a list.
+pub(crate) fn list<T: DeserializeOwned>(keys: &Keys, key: &str) -> Vec<T> {
+    let entries = match keys.get(key) {
+        Some(Value::Array(entries)) => entries.as_slice(),
+        Some(entry) => std::slice::from_ref(entry),
+        None => &[],
+    };
+    entries.iter().filter_map(|entry| T::deserialize(entry).ok()).collect()
+}
+
+/// Whether the daemon gives the network's containers their default routes.
+pub(crate) fn is_managed(network: &Network) -> bool {
+    network.keys.get("manage_devices") != Some(&Value::Bool(false))
 }
 
 /// Keeps only the requested settings that matter for security (`encrypted`, `internal`, `isolated`). An existing network may differ in all
@@ -111,8 +129,11 @@ fn setting_matches(network: &Keys, key: &str, value: &Value) -> bool {
         }
         _ => _ = patched.insert(key.to_owned(), value.clone()),
     }
-    let [patched, actual] =
-        [patched, network.clone()].map(|body| config::Network::from_json(body.into()).ok());
+    let parse = |body: Keys| {
+        let network = config::Network::from_json(body.clone().into()).ok()?;
+        Some((network, config::Routing::from_json(body.into())))
+    };
+    let [patched, actual] = [patched, network.clone()].map(parse);
     patched.is_some() && patched == actual
 }
 

@@ -48,6 +48,24 @@ pub(super) struct NetworkKeys {
     /// The trunk's native VLAN: untagged on the parent and at the endpoints.
     #[arg(long, value_name = "ID")]
     native: Option<u32>,
+    /// A subnet in which heddle takes no gateway address; repeatable.
+    #[arg(long, value_name = "PREFIX")]
+    no_gateway: Vec<String>,
+    /// External hosts reach the targets of published ports at the endpoints' addresses. Default: false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    direct_routing: Option<bool>,
+    /// Like --direct-routing, for the hosts behind this device; repeatable.
+    #[arg(long = "trusted-device", value_name = "DEVICE")]
+    trusted_devices: Vec<String>,
+    /// Packets with this firewall mark reach every port of the endpoints.
+    #[arg(long, value_name = "VALUE/MASK")]
+    accept_mark: Option<String>,
+    /// Docker publishes the ports of its containers, whose egress then bypasses heddle. Default: false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    docker_ports: Option<bool>,
+    /// Give containers a default route, and restore the settings of their devices. Default: true.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    manage_devices: Option<bool>,
     /// The overlay's VXLAN network identifier, 1 to 16777215. Default: allocated from 4096 upwards.
     #[arg(long, value_name = "NUMBER")]
     vni: Option<u32>,
@@ -89,7 +107,7 @@ pub(super) struct NetworkKeys {
     /// Endpoints can reach the gateway but not each other.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     isolated: Option<bool>,
-    /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, routed or isolated.
+    /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, unfiltered, routed or isolated.
     #[arg(long, value_name = "MODE")]
     gateway_mode: Option<String>,
     /// How external hosts reach endpoints over IPv6, with the same modes.

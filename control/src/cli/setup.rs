@@ -137,7 +137,8 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          docker      = \"/run/docker/plugins/heddle.sock\"\n\
          swarm       = \"/run/docker.sock\"\n\
          swarm_setup = true\n\
-         route_swarm_subnets = false\n\n\
+         route_swarm_subnets = false\n\
+         last_drop_is_policy = true\n\n\
          [cluster]\n\
          port = 7950\n\
          {network_toml}{UNDERLAY_TOML}"

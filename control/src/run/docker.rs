@@ -1,4 +1,4 @@
-//! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms and of Podman's
+//! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms, of CNI chains and of Podman's
 //! networks, on the control thread.
 
 use std::os::fd::OwnedFd;
@@ -33,6 +33,7 @@ impl DockerTasks {
         let docker_error = |error: plugins::Error| RunError::Docker(error.into());
         let mut docker = Self::default();
         docker.tasks.spawn_local(netavark::watch_removals(host.api.clone()));
+        docker.tasks.spawn_local(plugins::cni::follow_chained_plugins(host.api.clone()));
         let old_socket =
             inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
         if let Some(path) = &host.docker {

@@ -37,6 +37,8 @@ pub struct HostNetwork {
     pub settings: Outside,
     /// `host.route_swarm_subnets`. Once a plan is applied, change it with [`Switch::route_swarm_subnets`].
     pub routes_swarm_subnets: bool,
+    /// `host.last_drop_is_policy`. A new value takes effect when the host's rules are applied next.
+    pub last_drop_is_policy: bool,
     /// Whether the previous process's rules stay in place, if it left any: see [`Switch::keep_host_rules`].
     pub(crate) keeps_previous_rules: bool,
     pub(crate) host: Host,
@@ -146,6 +148,7 @@ impl HostNetwork {
         match desired {
             Some((setup, mut networks)) if has_devices => {
                 self.set_policy_routing(model, &mut networks);
+                networks.last_drop_is_policy = self.last_drop_is_policy;
                 self.host.apply_networks(setup, networks);
             }
             Some(_) => self.host.suspend(),

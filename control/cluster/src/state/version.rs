@@ -13,7 +13,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
-//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; the network keys `swarm`, `swarm_subnet`, `peers` and `learning` |
+//! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 
-/// The version since which hosts know the keys `swarm`, `swarm_subnet`, `peers` and `learning`. An older host cannot join a network that has one.
+/// The version since which hosts know the network keys of [`has_version_3_keys`]. An older host cannot join a network that has one.
 pub const NETWORK_KEYS_VERSION: u32 = 3;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
@@ -85,7 +85,20 @@ fn sets_version_3_keys(op: &AllocRequest) -> bool {
 
 /// Whether a network's settings, as JSON text, have a key that needs [`NETWORK_KEYS_VERSION`].
 pub fn has_version_3_keys(settings: &str) -> bool {
-    has_swarm_keys(settings) || has_any_key(settings, &["peers", "learning"])
+    let keys = [
+        "peers",
+        "learning",
+        "no_gateway",
+        "direct_routing",
+        "trusted_devices",
+        "accept_mark",
+        "docker_ports",
+        "manage_devices",
+    ];
+    let values: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
+    let is_unfiltered =
+        ["gateway_mode", "gateway_mode6"].iter().any(|key| values[key] == "unfiltered");
+    has_swarm_keys(settings) || has_any_key(settings, &keys) || is_unfiltered
 }
 
 /// Whether a network's settings, as JSON text, tie it to a swarm.

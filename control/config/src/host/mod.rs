@@ -105,6 +105,9 @@ keys! {
     /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup` writes,
     /// the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
     route_swarm_subnets: bool = BOOLEAN, default: true;
+    /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
+    /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
+    last_drop_is_policy: bool = BOOLEAN, default: false;
     /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../SECURITY.md#cryptography)
     /// on processors with VAES, if it passes a self-test, and otherwise AWS-LC.
     crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
@@ -177,11 +180,16 @@ impl Host {
         }
         // This only validates the key: `ConfigFile` has its value.
         Self::read_route_swarm_subnets(fields);
+        Self::read_last_drop_is_policy(fields);
         host
     }
 
     pub(crate) fn read_route_swarm_subnets(fields: &mut Fields<'_>) -> bool {
         fields.get(HostKeys::route_swarm_subnets)
+    }
+
+    pub(crate) fn read_last_drop_is_policy(fields: &mut Fields<'_>) -> bool {
+        fields.get(HostKeys::last_drop_is_policy)
     }
 }
 

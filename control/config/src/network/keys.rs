@@ -14,7 +14,7 @@ use super::dns::DNS;
 use super::overlay::UnknownNeighbor;
 use super::parent::{Parent, ParentKind, Trunk};
 use super::routing::GatewayMode;
-use super::subnet::SUBNET;
+use super::subnet::NETWORK_SUBNET;
 use super::{Driver, Network};
 use crate::device::Io;
 use crate::document::values::{
@@ -63,19 +63,34 @@ keys! {
     /// Native VLAN of a trunk: untagged on the endpoints and on the parent.
     native: Vid = VLAN_ID, json: lan_trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
     /// Subnets of the network. A trunk has none.
-    subnets: IpNet = list(&SUBNET), default: [],
+    subnets: IpNet = list(&NETWORK_SUBNET), default: [],
         json: text::strings(network.subnets.iter().map(|subnet| subnet.prefix));
     /// heddle's IPv4 gateway address in each subnet. Defaults to the first host address, or to none
     /// if the network has a parent.
     gateway: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv4));
     /// Like `gateway`, for IPv6 subnets.
     gateway6: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv6));
+    /// Subnets in which heddle takes no gateway address.
+    no_gateway: IpNet = list(&IP_PREFIX), json: subnets_without_gateway(network);
     /// [How external hosts reach endpoints](egress-nat.md#routed-networks) over IPv4. nat: at
-    /// published ports; nat-unprotected: also at their own addresses; routed: without NAT, at the
+    /// published ports; nat-unprotected: also at their own addresses; unfiltered: the same, if other
+    /// firewalls allow it; routed: without NAT, at the
     /// target ports of what is published; isolated: the host has no address in an internal network.
     gateway_mode: GatewayMode = GatewayMode::FORMAT, default: "nat";
     /// Like `gateway_mode`, for IPv6.
     gateway_mode6: GatewayMode = GatewayMode::FORMAT, default: "nat";
+    /// Let external hosts reach the targets of published ports at the endpoints' own addresses too.
+    direct_routing: bool = BOOLEAN, default: false;
+    /// Like `direct_routing`, for the hosts behind these devices only.
+    trusted_devices: String = list(&DEVICE_NAME);
+    /// Let packets with this firewall mark, as `VALUE` or `VALUE/MASK`, reach every port of the endpoints.
+    accept_mark: (u32, u32) = FIREWALL_MARK;
+    /// Let [Docker publish its containers' ports](docker.md#programs-that-need-docker-port), so that
+    /// it can list them. Their egress then bypasses heddle.
+    docker_ports: bool = BOOLEAN, default: false;
+    /// Give containers a default route, and restore the settings of their devices. With false, a
+    /// plugin adds the routes, and heddle keeps what others change.
+    manage_devices: bool = BOOLEAN, default: true;
     /// Translate the source address of connections to external hosts.
     masquerade: bool = BOOLEAN, default: true;
     /// Address to translate to, one per IP version. Defaults to that of the output device.
@@ -136,6 +151,30 @@ keys! {
     acl: Rule = list(&RULE), json: network.acl.as_ref().map(text::strings);
 }
 
+const FIREWALL_MARK: Format<(u32, u32)> = Format::new(
+    Shape::text(
+        "a firewall mark",
+        "0x2/0x3",
+        "^(0x[0-9A-Fa-f]+|[0-9]+)(/(0x[0-9A-Fa-f]+|[0-9]+))?$",
+    ),
+    |node| {
+        let expected = "a mark such as \"2\" or \"0x2/0x3\"";
+        let text = node.as_str().ok_or_else(|| ValueError::wrong_type(expected))?;
+        let (value, mask) = text.split_once('/').unwrap_or((text, "0xffffffff"));
+        parse_bits(value).zip(parse_bits(mask)).ok_or_else(|| ValueError::bad_value(expected, ""))
+    },
+);
+
+/// Parses a number as C does.
+fn parse_bits(text: &str) -> Option<u32> {
+    let (digits, radix) = match text.strip_prefix("0x") {
+        Some(digits) => (digits, 16),
+        None if text.starts_with('0') => (text, 8),
+        None => (text, 10),
+    };
+    u32::from_str_radix(digits, radix).ok().filter(|_| !text.contains('+'))
+}
+
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
 
 const VLAN_RANGE: Format<RangeInclusive<Vid>> = Format::new(
@@ -163,6 +202,13 @@ const AGEING_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
 /// The network's parent device, unless that is a Linux bridge that heddle creates.
 fn lan_parent(network: &Network) -> Option<&Parent> {
     network.parent.as_ref().filter(|_| network.is_on_lan())
+}
+
+/// `None` if there is no such subnet, since older versions of heddle reject the key.
+fn subnets_without_gateway(network: &Network) -> Option<Vec<String>> {
+    let subnets = network.subnets.iter().filter(|subnet| subnet.gateway.is_none());
+    let prefixes = text::strings(subnets.map(|subnet| subnet.prefix));
+    (!prefixes.is_empty() && !network.is_on_lan()).then_some(prefixes)
 }
 
 fn parent_device(network: &Network) -> Option<&Parent> {

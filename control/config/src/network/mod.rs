@@ -240,8 +240,28 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
     let new_subnet =
         if fields.has("parent") || fields.has("vlan") { Subnet::shared } else { Subnet::new };
     let mut subnets: Vec<Subnet> = prefixes.into_iter().map(new_subnet).collect();
+    let without_gateway = fields.list_with_paths(Keys::no_gateway);
+    for subnet in &mut subnets {
+        if without_gateway.iter().any(|(_, prefix)| *prefix == subnet.prefix) {
+            subnet.gateway = None;
+        }
+    }
     read_gateways(fields, &mut subnets, Keys::gateway, true);
     read_gateways(fields, &mut subnets, Keys::gateway6, false);
+    for (path, prefix) in without_gateway {
+        if !subnets.iter().any(|subnet| subnet.prefix == prefix && subnet.gateway.is_none()) {
+            fields.conflict_at(
+                path,
+                prefix,
+                "a subnet of this network for which no gateway is given",
+            );
+        }
+    }
+    for subnet in subnets.iter().filter(|subnet| subnet.is_link_local() && subnet.gateway.is_some())
+    {
+        let expected = "a subnet outside fe80::/10 (link-local), or one that `no_gateway` lists";
+        fields.conflict("subnets", subnet.prefix, expected);
+    }
     read_ranges(fields, &mut subnets);
     subnets
 }

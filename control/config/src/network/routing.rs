@@ -10,7 +10,7 @@ use crate::document::{Fields, Node, Path, keywords};
 /// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
 
-/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to a Docker swarm and to static peers.
+/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to container engines and to static peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
@@ -21,6 +21,11 @@ pub struct Routing {
     is_swarm_subnet: bool,
     peers: Vec<String>,
     learning: bool,
+    direct_routing: bool,
+    trusted_devices: Vec<String>,
+    accept_mark: Option<(u32, u32)>,
+    docker_ports: bool,
+    manage_devices: bool,
 }
 
 /// How external hosts reach a network's endpoints.
@@ -36,11 +41,14 @@ pub enum GatewayMode {
     Routed,
     /// Endpoints are unreachable from outside, and the host has no address in the network.
     Isolated,
+    /// As `NatUnprotected`, but heddle does not allow direct connections in other programs' firewalls.
+    Unfiltered,
 }
 
 keywords!(GatewayMode {
     "nat" => Nat,
     "nat-unprotected" => NatUnprotected,
+    "unfiltered" => Unfiltered,
     "routed" => Routed,
     "isolated" => Isolated,
 });
@@ -57,6 +65,11 @@ impl Routing {
         is_swarm_subnet: false,
         peers: Vec::new(),
         learning: false,
+        direct_routing: false,
+        trusted_devices: Vec::new(),
+        accept_mark: None,
+        docker_ports: false,
+        manage_devices: true,
     };
 
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
@@ -71,6 +84,14 @@ impl Routing {
                 _ => continue,
             };
             fields.conflict(key, format!("\"{mode}\""), expected);
+        }
+        if network.is_on_lan() {
+            let keys = ["direct_routing", "trusted_devices", "accept_mark"];
+            fields.forbid(&keys, "with `parent`", "for networks that the host routes");
+        }
+        if let Some(key) = routing.rule_for_host(network).filter(|_| routing.is_bypassed(network)) {
+            let expected = format!("a network without `{key}`, {BYPASS_REASON}");
+            fields.conflict("docker_ports", true, &expected);
         }
         if routing.is_swarm_subnet && network.parent.is_some() {
             fields.conflict("swarm_subnet", true, "a network without `parent` and `bridge`");
@@ -93,6 +114,26 @@ impl Routing {
         }
     }
 
+    /// Whether Docker gives containers with published ports a default route outside the network.
+    pub(crate) fn is_bypassed(&self, network: &Network) -> bool {
+        self.docker_ports && !network.internal && !network.is_on_lan()
+    }
+
+    /// The first key that sets a rule for egress or published ports.
+    fn rule_for_host(&self, network: &Network) -> Option<&'static str> {
+        let rules = [
+            ("acl", network.acl.is_some()),
+            ("gateway_mode", self.mode(true) != GatewayMode::Nat),
+            ("gateway_mode6", self.mode(false) != GatewayMode::Nat),
+            ("masquerade", !self.masquerade),
+            ("snat", !self.snat.is_empty()),
+            ("direct_routing", self.direct_routing),
+            ("accept_mark", self.accept_mark.is_some()),
+            ("trusted_devices", !self.trusted_devices.is_empty()),
+        ];
+        rules.into_iter().find(|(_, is_set)| *is_set).map(|(key, _)| key)
+    }
+
     /// Reads the NAT and gateway mode keys of a network table that has already passed [`Network::read`].
     pub(crate) fn from_node(node: &Node) -> Self {
         Fields::read(node, Path::default(), &NETWORK, &mut Vec::new(), Self::read)
@@ -113,7 +154,33 @@ impl Routing {
             is_swarm_subnet: fields.get(Keys::swarm_subnet),
             peers: fields.list(Keys::peers),
             learning: fields.get(Keys::learning),
+            direct_routing: fields.get(Keys::direct_routing),
+            trusted_devices: fields.list(Keys::trusted_devices),
+            accept_mark: fields.explicit(Keys::accept_mark),
+            docker_ports: fields.get(Keys::docker_ports),
+            manage_devices: fields.get(Keys::manage_devices),
         }
+    }
+
+    /// The host's devices from which the targets of published ports are reached without NAT. `None` stands for all devices.
+    pub fn direct_inputs(&self) -> impl Iterator<Item = Option<&str>> {
+        let trusted = self.trusted_devices.iter().map(|device| Some(device.as_str()));
+        self.direct_routing.then_some(None).into_iter().chain(trusted)
+    }
+
+    /// The value and the mask of the firewall mark with which packets reach every port.
+    pub fn accept_mark(&self) -> Option<(u32, u32)> {
+        self.accept_mark
+    }
+
+    /// Whether some connections reach the endpoints' own addresses, whatever the gateway mode is.
+    pub fn admits_direct_connections(&self) -> bool {
+        self.direct_inputs().next().is_some() || self.accept_mark.is_some()
+    }
+
+    /// Whether heddle adds containers' default routes, and restores the settings of their devices.
+    pub fn manages_devices(&self) -> bool {
+        self.manage_devices
     }
 
     /// The static peers that can have endpoints for which there is no remote.
@@ -168,12 +235,29 @@ impl Routing {
         if self.learning {
             json[Keys::learning.spec.name] = true.into();
         }
+        if self.direct_routing {
+            json[Keys::direct_routing.spec.name] = true.into();
+        }
+        if !self.trusted_devices.is_empty() {
+            json[Keys::trusted_devices.spec.name] = self.trusted_devices.clone().into();
+        }
+        if let Some((value, mask)) = self.accept_mark {
+            json[Keys::accept_mark.spec.name] = format!("{value:#x}/{mask:#x}").into();
+        }
+        if self.docker_ports {
+            json[Keys::docker_ports.spec.name] = true.into();
+        }
+        if !self.manage_devices {
+            json[Keys::manage_devices.spec.name] = false.into();
+        }
         if self.is_swarm_subnet {
             json[Keys::swarm_subnet.spec.name] = true.into();
         }
     }
 }
 
+pub(crate) const BYPASS_REASON: &str =
+    "since the egress and published ports of Docker's containers bypass heddle";
 const EXPECTED_NO_PARENT: &str = "a network without `parent`: the host does not route for a LAN";
 
 #[cfg(test)]

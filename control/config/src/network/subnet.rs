@@ -31,6 +31,11 @@ impl Subnet {
         Self { prefix, gateway: None, range: prefix }
     }
 
+    /// Whether the subnet is within `fe80::/10`.
+    pub fn is_link_local(&self) -> bool {
+        matches!(self.prefix, IpNet::V6(net) if net.addr().is_unicast_link_local() && net.prefix_len() >= 10)
+    }
+
     /// Whether the subnet is IPv4.
     pub fn is_v4(&self) -> bool {
         matches!(self.prefix, IpNet::V4(_))
@@ -59,6 +64,12 @@ pub(crate) const SUBNET: Format<IpNet> = Format::new(IP_PREFIX.shape, |node| {
         None => Ok(prefix),
         Some(block) => Err(ValueError::bad_value(format!("a unicast subnet outside {block}"), "")),
     }
+});
+
+/// The format of a network's subnet, which may also be link-local.
+pub(super) const NETWORK_SUBNET: Format<IpNet> = Format::new(IP_PREFIX.shape, |node| {
+    let prefix = (IP_PREFIX.parse)(node)?;
+    if Subnet::shared(prefix).is_link_local() { Ok(prefix) } else { (SUBNET.parse)(node) }
 });
 
 /// An address family.

@@ -145,8 +145,9 @@ impl Published {
             fields.forbid(&["mode"], "without `published`", "with `published`");
         }
         let published = fields.explicit(ListenerKeys::published)?;
-        if protocol == protocol::SCTP {
-            fields.forbid(&["published"], "with protocol = \"sctp\"", "with tcp and udp");
+        if protocol == protocol::SCTP && mode != Some(PublishMode::Host) {
+            let where_allowed = "with tcp and udp, or with mode = \"host\"";
+            fields.forbid(&["published"], "with protocol = \"sctp\"", where_allowed);
         }
         if let Some(expected) = target.and_then(|target| length_mismatch(target, published)) {
             fields.conflict("published", format!("\"{published}\""), &expected);

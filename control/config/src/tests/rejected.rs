@@ -71,7 +71,7 @@ fn wrong_types_units_and_ranges_are_rejected() {
     assert_invalid("subnets = [\"10.0.9.0\"]", 12, "subnets[0]", Kind::BadValue);
     assert_invalid("subnets = [\"224.0.0.0/4\"]", 12, "subnets[0]", Kind::BadValue);
     assert_invalid("subnets = [\"0.0.0.0/0\"]", 12, "subnets[0]", Kind::BadValue);
-    assert_invalid("subnets = [\"fe80::/64\"]", 12, "subnets[0]", Kind::BadValue);
+    assert_invalid("subnets = [\"fe80::/64\"]", 11, "subnets", Kind::Conflict);
     assert_invalid("mtu = 67", 7, "mtu", Kind::BadValue);
     assert_invalid("mtu = 65536", 7, "mtu", Kind::BadValue);
     assert_invalid("mtu = 99999999999999999999999", 7, "mtu", Kind::BadValue);

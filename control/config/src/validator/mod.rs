@@ -5,6 +5,7 @@
 //! API's object.
 
 mod addresses;
+mod docker_ports;
 mod parents;
 pub(crate) mod problems;
 mod services;

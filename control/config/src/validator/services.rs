@@ -31,6 +31,15 @@ impl Service {
             let expected = "the service's own port: sctp ports can't be translated";
             problems.push(conflict("backends", &backend.place, expected));
         }
+        // Only the kernel translates SCTP's ports, and it needs the backend's own address.
+        let is_published_sctp =
+            |port: &&Listener| port.protocol == protocol::SCTP && port.published.is_some();
+        if let Some(port) = self.ports.iter().find(is_published_sctp)
+            && !self.is_container_port()
+        {
+            let expected = "tcp or udp: sctp is published only by a service with mode = \"dnsrr\" and one backend";
+            problems.push(conflict("ports", port, expected));
+        }
         let network_name = || format!("`{}`", network.name);
         if network.is_on_lan() || network.isolated && !self.is_container_port() {
             let expected = "a network without `parent` that is not `isolated`";

@@ -19,7 +19,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     node.add(Kind::Service, service.clone());
     let service_json = |node: &TestDaemon| node.daemon.inspect(Kind::Service, "s").unwrap();
     let vip = service_json(&node)["vip"].clone();
-    assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
+    assert_eq!(vip, json!(["10.0.9.254"]), "the last of the subnet");
     let backends_patch =
         json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
     node.patch(Kind::Service, "s", backends_patch.clone());

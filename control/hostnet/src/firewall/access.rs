@@ -42,7 +42,8 @@ impl Access {
                 let name = if device.is_bridge { device.name.clone() } else { tap_wildcard() };
                 let mode = device.routing.mode(is_v4);
                 *is_open_by_name.entry(name).or_default() |=
-                    matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected);
+                    matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected)
+                        || device.routing.admits_direct_connections();
             } else if device.is_bridge {
                 rules.push(Allow::Within(device.name.clone()));
             }

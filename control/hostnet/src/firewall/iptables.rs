@@ -1,11 +1,12 @@
 //! heddle's allow rules in the iptables chain `FORWARD`.
 //!
 //! They exist only while the chain's policy is `DROP`, and are kept at its end, so they override
-//! the policy but no rule of the administrator.
+//! the policy but no rule of the administrator. With `host.last_drop_is_policy`, the chain ends
+//! before an unconditional last `DROP` or `REJECT`.
 
 use super::packet::{Field, Version};
 use super::program::{Program, ProgramError};
-use super::ruleset::{Backend, Chain, FORWARD, Rule, Table};
+use super::ruleset::{Action, Backend, Chain, FORWARD, Rule, Table};
 use super::shared_link::device_names;
 
 /// One of heddle's allow rules, with the device name that it matches. A trailing `+` in the name is a wildcard.
@@ -26,6 +27,7 @@ pub(super) enum Allow {
 pub(super) fn reconcile(
     table: &Table,
     device: &str,
+    last_drop_is_policy: bool,
     desired: impl Fn(Version) -> Vec<Allow>,
 ) -> Result<bool, ProgramError> {
     let (Some(chain), Some(backend), Some(version)) =
@@ -33,12 +35,26 @@ pub(super) fn reconcile(
     else {
         return Ok(false);
     };
-    let edits =
-        plan_edits(chain, device, if chain.policy_drops { desired(version) } else { Vec::new() });
+    let drop_index = last_drop(chain).filter(|_| last_drop_is_policy);
+    let (rules, unreachable_rules) = chain.rules.split_at(drop_index.unwrap_or(chain.rules.len()));
+    let is_closed = chain.policy_drops || drop_index.is_some();
+    let mut edits = plan_edits(unreachable_rules, device, Vec::new());
+    // Those go in a pass of their own, since `iptables -D` removes the first occurrence and shifts the positions.
+    if edits.is_empty() {
+        edits = plan_edits(rules, device, if is_closed { desired(version) } else { Vec::new() });
+    }
+    let position = drop_index.map(|index| chain.rules[index].number.to_string());
     for (edit, rule) in &edits {
-        apply(*edit, &rule.rule_spec(device), backend, version)?;
+        apply(*edit, &rule.rule_spec(device), position.as_deref(), backend, version)?;
     }
     Ok(!edits.is_empty())
+}
+
+/// The index of the last rule that is not heddle's, if it drops or rejects without a condition.
+pub(super) fn last_drop(chain: &Chain) -> Option<usize> {
+    let index = chain.rules.iter().rposition(|rule| !is_heddle_rule(rule))?;
+    let rule = &chain.rules[index];
+    (rule.action == Action::Drop && rule.conditions.is_empty()).then_some(index)
 }
 
 /// Whether the rule is an allow rule of any heddle instance.
@@ -56,13 +72,13 @@ enum Edit {
     Delete,
 }
 
-fn plan_edits(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
+fn plan_edits(rules: &[Rule], device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let comment = format!("{COMMENT_PREFIX}{device}");
     let as_own_rule =
         |rule: &Rule| Allow::from_rule(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
-    let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(as_own_rule).collect();
+    let mut surplus_rules: Vec<_> = rules.iter().filter_map(as_own_rule).collect();
     // Allow another heddle instance's rules to follow this instance's. Otherwise both would keep moving their rules to the end.
-    let trailing_rules = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
+    let trailing_rules = rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
     let (tail, mut edits): (Vec<_>, _) =
         (trailing_rules.filter_map(as_own_rule).collect(), Vec::new());
     for rule in desired {
@@ -76,18 +92,34 @@ fn plan_edits(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Al
     edits
 }
 
-fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(), ProgramError> {
+/// A new rule is inserted at `position`, or else appended.
+fn apply(
+    edit: Edit,
+    rule: &str,
+    position: Option<&str>,
+    backend: Backend,
+    version: Version,
+) -> Result<(), ProgramError> {
     let program = Program::iptables(backend, version, "")?;
     // Splitting the rule at spaces is safe, because device names contain none.
     let args_for = |command| -> Vec<&str> {
-        ["-w", LOCK_WAIT_SECONDS, command, FORWARD].into_iter().chain(rule.split(' ')).collect()
+        let position = position.filter(|_| command == "-I");
+        ["-w", LOCK_WAIT_SECONDS, command, FORWARD]
+            .into_iter()
+            .chain(position)
+            .chain(rule.split(' '))
+            .collect()
     };
     // After `nft -f` has restored a saved ruleset, a rule's comment may be in a form that only iptables can read. With iptables
     // 1.8.9 the comment is lost instead: neither heddle nor iptables recognises the rule, so a new one is added.
     if edit == Edit::Add && program.run(&args_for("-C")).is_ok() {
         return Ok(());
     }
-    let (command, change) = if edit == Edit::Delete { ("-D", "removed") } else { ("-A", "added") };
+    let (command, change) = match (edit, position) {
+        (Edit::Delete, _) => ("-D", "removed"),
+        (_, Some(_)) => ("-I", "added"),
+        (_, None) => ("-A", "added"),
+    };
     let arguments = args_for(command);
     program.run(&arguments)?;
     tracing::info!(command = program.command_line(&arguments), "firewall: allow rule {change}");

@@ -94,6 +94,16 @@ pub enum Traffic {
 }
 
 impl Report {
+    /// Whether a rule is one that `host.last_drop_is_policy` applies to.
+    pub fn is_last_drop(&self, blocker: &super::Blocker) -> bool {
+        let mut last_drops = self.ruleset.tables.iter().filter_map(|table| {
+            let chain = table.iptables_forward()?;
+            let rule = &chain.rules[super::iptables::last_drop(chain)?];
+            Some(super::Blocker::new(table, super::ruleset::FORWARD, Some(rule.number)))
+        });
+        last_drops.any(|rule| rule == *blocker)
+    }
+
     /// The verdict for a new connection to this host from `peer`, or from the
     /// Internet. `port` is `None` for a protocol without ports, such as ESP.
     pub fn inbound(

@@ -47,8 +47,13 @@ impl Watcher {
     }
 
     pub(crate) fn set_access(&mut self, access: Access, networks: &Networks) {
-        let (prefix, devices) = (networks.prefix.clone(), networks.devices.clone());
-        self.set_desired(Some((access, Networks { prefix, devices, forwards: Vec::new() })));
+        let without_forwards = Networks {
+            prefix: networks.prefix.clone(),
+            devices: networks.devices.clone(),
+            forwards: Vec::new(),
+            last_drop_is_policy: networks.last_drop_is_policy,
+        };
+        self.set_desired(Some((access, without_forwards)));
     }
 
     /// The names of the bridges in Docker's firewall rules; `None` unless the rules have been read again since the last call.
@@ -208,7 +213,14 @@ impl Reconciler {
     fn edit_rules(&mut self) -> bool {
         let (device, desired_rules) =
             (&self.access.device, |version| self.access.allow_rules(&self.networks, version));
-        let edit_table = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
+        let edit_table = |table| {
+            Ok(iptables::reconcile(
+                table,
+                device,
+                self.networks.last_drop_is_policy,
+                desired_rules,
+            )?)
+        };
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit_table).collect();
         let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
         let zones = rules.filter_map(|rule| match rule {

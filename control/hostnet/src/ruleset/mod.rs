@@ -5,7 +5,7 @@ mod guard;
 mod marks;
 mod published;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use config::{GatewayMode, nft_identifier};
@@ -13,7 +13,7 @@ use dataplane::wire::protocol::{ICMP, ICMPV6, TCP, UDP};
 use ipnet::IpNet;
 use netdev::netlink::address::Prefix;
 use netdev::netlink::nftables::{
-    Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
+    Action, Chain, ChainKind, Hook, Key, Mark, Match, Rule, Set, Table, state, status,
 };
 
 use crate::{Forward, NetworkDevice, Networks, Setup};
@@ -109,6 +109,7 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
         .splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, networks, &snat_sets)));
     postrouting.splice(..0, marks::client_snat(setup, networks, &mut sets));
     postrouting.extend(shared_link_snat(setup));
+    postrouting.extend(unfiltered_snat(networks));
     // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
     let loopback = loopback.map(|condition| {
@@ -179,6 +180,7 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let open_modes = [
             (GatewayMode::NatUnprotected, None),
+            (GatewayMode::Unfiltered, None),
             (GatewayMode::Routed, Some(Match::Protocol(icmp))),
         ];
         for (mode, condition) in open_modes {
@@ -190,16 +192,43 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
             }));
         }
     }
-    for Forward { publication, routed, .. } in &networks.forwards {
-        let port_span = publication.ports.end() - publication.ports.start();
-        rules.extend(routed.iter().map(|to| {
-            let address = Match::Destination(to_prefix(to.ip().into()));
-            let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(port_span));
-            Rule::new([address, Match::Protocol(publication.protocol), ports], Action::Accept)
-                .if_in(Key::Output, DEVICE_SET)
-        }));
+    rules.extend(
+        networks.forwards.iter().flat_map(|forward| direct_access_rules(networks, forward)),
+    );
+    for device in networks.on_link().filter(|device| !device.is_internal) {
+        let Some((value, mask)) = device.routing.accept_mark() else { continue };
+        rules.push(Rule::new([Match::Output(device.name.clone())], Action::Accept).if_mark_is(
+            Mark::Packet,
+            value,
+            mask,
+        ));
     }
     rules.extend([drop().if_in(Key::Output, DEVICE_SET), Rule::new([output()], Action::Drop)]);
+    rules
+}
+
+/// Accepts connections to a published port's targets at their own addresses: in a routed network, and with direct routing.
+fn direct_access_rules(networks: &Networks, forward: &Forward) -> Vec<Rule> {
+    let publication = &forward.publication;
+    let port_span = publication.ports.end() - publication.ports.start();
+    let accept = |to: SocketAddr, input: Option<&str>| {
+        let conditions = [
+            Match::Destination(to_prefix(to.ip().into())),
+            Match::Protocol(publication.protocol),
+            Match::DestinationPorts(to.port()..=to.port().saturating_add(port_span)),
+        ];
+        let input = input.map(|device| Match::Input(device.to_owned()));
+        Rule::new(conditions.into_iter().chain(input), Action::Accept)
+            .if_in(Key::Output, DEVICE_SET)
+    };
+    let mut rules: Vec<_> = forward.routed.iter().map(|to| accept(*to, None)).collect();
+    if publication.address.is_some_and(|address| address.is_loopback()) {
+        return rules;
+    }
+    for to in forward.dnat_sockets() {
+        let Some(device) = networks.device_of(to.ip()) else { continue };
+        rules.extend(device.routing.direct_inputs().map(|input| accept(to, input)));
+    }
     rules
 }
 
@@ -277,6 +306,24 @@ fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]
     }
     masquerade(&[], None);
     rules.into_iter().map(|rule| rule.unless_in(Key::Output, DEVICE_SET).unless(output())).collect()
+}
+
+/// An unfiltered network with NAT masquerades to other networks too, as CNI's `ipMasq` does. They may have no route back.
+fn unfiltered_snat(networks: &Networks) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
+        if device.routing.mode(is_v4) != GatewayMode::Unfiltered
+            || !device.routing.translates(is_v4)
+        {
+            continue;
+        }
+        for subnet in device.subnets(is_v4) {
+            let conditions = [Match::Input(device.name.clone()), Match::Source(to_prefix(subnet))];
+            let rule = Rule::new(conditions, Action::Masquerade(None));
+            rules.push(rule.unless(Match::Output(device.name.clone())));
+        }
+    }
+    rules
 }
 
 fn device_names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {

@@ -292,6 +292,27 @@ impl Ipam {
         self.allocate_from(network, |pool| pool.subnet.prefix == subnet, owner, now)
     }
 
+    /// Leases the highest free address of one subnet to `owner`. Docker and CNI's IPAM plug-ins know no lease, and allocate from the
+    /// lowest address upwards.
+    pub(crate) fn allocate_last_in(
+        &mut self,
+        network: &str,
+        subnet: IpNet,
+        owner: &str,
+        now: Duration,
+    ) -> Result<(IpNet, Record), Error> {
+        if self.address_blocks.contains_key(network) {
+            return self.allocate_in(network, subnet, owner, now);
+        }
+        let state = self.network_mut(network)?;
+        let is_candidate = |pool: &Pool| pool.subnet.prefix == subnet;
+        let pool = state.pools.iter().find(|pool| is_candidate(pool));
+        match pool.and_then(|pool| pool.last_free(state.in_use(), now)) {
+            Some(net) => Ok((net, state.add_lease(network, net.addr(), owner))),
+            None => Err(state.exhausted_error(network, is_candidate, now)),
+        }
+    }
+
     fn allocate_from(
         &mut self,
         network: &str,

@@ -80,6 +80,13 @@ impl Pool {
         range_size.saturating_sub((unusable_count + lease_count + remote_count) as u128)
     }
 
+    pub(super) fn last_free(&self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
+        let mut addresses =
+            block_addresses((self.subnet.range.network(), self.subnet.range.broadcast()));
+        let address = addresses.rfind(|address| self.is_free(*address, in_use, now))?;
+        Some(self.with_prefix(address))
+    }
+
     /// Allocates the first free address of `blocks` at or after the cursor, wrapping around, and
     /// advances the cursor.
     pub(super) fn next_free_in_blocks(
@@ -123,7 +130,9 @@ impl Pool {
     }
 }
 
-pub(super) fn block_addresses((first, last): AddressBlock) -> impl Iterator<Item = IpAddr> {
+pub(super) fn block_addresses(
+    (first, last): AddressBlock,
+) -> impl DoubleEndedIterator<Item = IpAddr> {
     let family = Family::of(first);
     (to_number(first)..=to_number(last)).map(move |bits| from_number(bits, family))
 }

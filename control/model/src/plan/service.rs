@@ -210,7 +210,7 @@ pub(crate) fn allocate_vips(
     let subnets =
         network.subnets.iter().filter(|net| service.is_allocated() && needs_vip(net, kept));
     let owner = lease_owner(&service.name);
-    subnets.map(|subnet| ipam.allocate_in(&network.name, subnet.prefix, &owner, now)).collect()
+    subnets.map(|subnet| ipam.allocate_last_in(&network.name, subnet.prefix, &owner, now)).collect()
 }
 
 #[cfg(test)]

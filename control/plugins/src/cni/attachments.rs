@@ -1,22 +1,30 @@
 //! API operations shared by CNI and netavark: a container's network, endpoint and published ports.
 
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::thread;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState};
+use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, Port, PortState};
 use client::{AsyncClient, Client};
+use config::container::CNI_PREFIX;
 use config::service::PortSyntaxError;
 use serde_json::json;
 
 use super::error::{Code, Result};
 use super::ipam::Ip;
-use crate::{network, publish};
+use super::networks::RECORD_TABLE;
+use super::placeholder;
+use super::sandbox::Sandbox;
+use crate::{network, publish, segment};
 
 /// A blocking API client that attaches containers to networks and detaches them.
 #[derive(Debug)]
 pub(super) struct Attachments {
     client: Client,
+    lock_path: PathBuf,
 }
 
 /// How many characters of the container ID an endpoint's name includes. It is long because some IDs start with a shared group name.
@@ -40,7 +48,34 @@ impl Attachments {
             Code::TryAgainLater.error(message)
         };
         UnixStream::connect(api).map_err(connect_error)?;
-        Ok(Self { client: Client::new(api)? })
+        Ok(Self { client: Client::new(api)?, lock_path: api.with_extension("plugin-lock") })
+    }
+
+    /// Waits until no other plug-in process changes networks or chooses addresses, and excludes them until the file is dropped. `None`
+    /// if the socket's directory is read-only; the daemon then refuses the later of two conflicting requests.
+    pub(super) fn lock(&self) -> Option<File> {
+        let file =
+            File::options().append(true).create(true).mode(0o600).open(&self.lock_path).ok()?;
+        file.lock().ok().map(|()| file)
+    }
+
+    /// The network that `keys` name, or else the one that they must [share](segment). Docker removes its networks whoever uses them.
+    pub(super) fn find_network(&self, keys: &Keys) -> Result<Option<Network>> {
+        self.call(async |api| {
+            if let Some(network) = api.network(keys["name"].as_str().unwrap_or_default()).await? {
+                return Ok(Some(network));
+            }
+            Ok(segment::find(api, keys)
+                .await?
+                .filter(|network| !network.name.starts_with("docker-")))
+        })
+    }
+
+    /// Extends another network by the subnets of `keys`.
+    pub(super) fn share(&self, network: Network, keys: &Keys) -> Result<Network> {
+        segment::check_shareable(&network, keys)
+            .map_err(|error| Code::InvalidConfig.error(error))?;
+        self.call(async |api| segment::add_subnets(api, network, keys).await)
     }
 
     /// Returns the network `name`, and creates it from `keys` if it does not exist. Fails if its settings differ from `required`.
@@ -100,7 +135,39 @@ impl Attachments {
 
     /// Removes an endpoint and its services, if they exist.
     pub(super) fn detach(&self, name: &str) -> Result<()> {
-        self.call(async |api| remove_endpoint(api, name).await)
+        thread::scope(|scope| {
+            // Each removal of a device waits for the kernel, so they overlap.
+            let placeholder = scope.spawn(|| placeholder::remove(name));
+            self.call(async |api| remove_endpoint(api, name).await)?;
+            if let Ok(Err(error)) = placeholder.join() {
+                tracing::warn!(%error, "cannot remove the placeholder of `{name}`");
+            }
+            Ok(())
+        })
+    }
+
+    /// Removes the CNI endpoints but `own_name` whose namespaces have ended. Returns whether there were any. Only those beside the
+    /// namespace of `sandbox` are examined, since this process may not see other directories.
+    pub(super) fn remove_dead_attachments(
+        &self,
+        sandbox: &Sandbox,
+        own_name: &str,
+    ) -> Result<bool> {
+        let top_directory =
+            |path: &str| Path::new(path.trim_end_matches("/ns/net")).parent().map(Path::to_owned);
+        let is_candidate = |port: &Port| port.name.starts_with(CNI_PREFIX) && port.name != own_name;
+        let mut has_removed_any = false;
+        for port in self.call(AsyncClient::ports)?.into_iter().filter(is_candidate) {
+            let endpoint = self.call(async |api| api.endpoint_details(&port.name).await)?;
+            let Some(netns) = endpoint.and_then(|endpoint| endpoint.netns) else { continue };
+            if top_directory(&netns) == top_directory(&sandbox.netns)
+                && Sandbox::lacks_endpoint(&netns, &port.name)
+            {
+                self.detach(&port.name)?;
+                has_removed_any = true;
+            }
+        }
+        Ok(has_removed_any)
     }
 
     /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
@@ -126,7 +193,11 @@ impl Attachments {
 
 async fn remove_endpoint(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
     publish::unpublish(api, endpoint).await?;
-    api.delete_endpoint(endpoint).await
+    let Some(details) = api.endpoint_details(endpoint).await? else {
+        return api.delete_endpoint(endpoint).await;
+    };
+    api.delete_endpoint(endpoint).await?;
+    api.delete_record(&details.network, (RECORD_TABLE, endpoint)).await
 }
 
 /// Sets a network's subnets and gateways from IPAM addresses, unless they are configured. If `ips` is empty, the cluster allocates a subnet.
@@ -134,6 +205,10 @@ pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     if ips.is_empty() {
         return;
     }
+    let is_first_of_subnet = |(index, ip): &(usize, &Ip)| {
+        ips[..*index].iter().all(|earlier| earlier.address.trunc() != ip.address.trunc())
+    };
+    let ips: Vec<_> = ips.iter().enumerate().filter(is_first_of_subnet).map(|(_, ip)| ip).collect();
     let subnets = ips.iter().map(|ip| json!(ip.address.trunc())).collect();
     network.entry("subnets").or_insert(subnets);
     network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());

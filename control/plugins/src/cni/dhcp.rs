@@ -1,34 +1,38 @@
 //! CNI ADD with the IPAM plug-in `dhcp`. That plug-in gets and renews the lease through the container's
 //! device, so the endpoint is first created without addresses, and is given the leased ones afterwards.
 
-use client::objects::{Endpoint, EndpointSpec, Keys, Network};
+use client::objects::{EndpointSpec, Keys, Network};
 use serde_json::json;
 
 use super::attachments::Attachments;
 use super::error::Result;
-use super::ipam::{self, Ip, IpamResult};
+use super::ipam::{self, Ip};
 use super::request::Request;
+use super::result::ContainerSettings;
 
-/// Creates the endpoint and leases its addresses. The caller cleans up after a failure.
-pub(super) fn attach(
+/// The endpoint before its lease. It needs a MAC address of its own: the default derives from the IPv4 address, and would change with the lease.
+pub(super) fn without_addresses<'s>(spec: EndpointSpec<'s>, mac: &'s str) -> EndpointSpec<'s> {
+    EndpointSpec { mac: spec.mac.or(Some(mac)), allocate: Some(false), ..spec }
+}
+
+/// Leases an endpoint's addresses. The caller cleans up after a failure.
+pub(super) fn lease(
     request: &Request,
     client: &Attachments,
-    mut network: Network,
-    spec: EndpointSpec<'_>,
-) -> Result<(Network, Endpoint, IpamResult)> {
-    // The MAC address is set explicitly: the default derives from the IPv4 address, and would change when the lease is applied.
-    let derived_mac = config::derive_mac([], spec.name, 0).to_string();
-    let mac = spec.mac.or(Some(&derived_mac));
-    let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
-    client.attach(&spec)?;
+    network: &Network,
+    endpoint: &str,
+) -> Result<ContainerSettings> {
     let lease = ipam::allocate(request)?;
-    let patch = lease_patch(&network, &lease.ips);
     let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();
+    let _lock = client.lock();
     client.call(async |api| {
+        let mut network = api.network(&network.name).await?.unwrap_or_default();
+        let patch = lease_patch(&network, &lease.ips);
         if !patch.is_empty() {
             network = api.update_network(&network.name, &patch).await?;
         }
-        Ok((network, api.set_endpoint_addresses(spec.name, &addresses).await?, lease))
+        let endpoint = api.set_endpoint_addresses(endpoint, &addresses).await?;
+        Ok(ContainerSettings::new(request, &endpoint, &network, &lease))
     })
 }
 

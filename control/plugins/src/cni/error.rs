@@ -52,3 +52,9 @@ impl From<client::Error> for CniError {
         Code::Heddle.error(error)
     }
 }
+
+impl From<netdev::netlink::Error> for CniError {
+    fn from(error: netdev::netlink::Error) -> Self {
+        Code::Io.error(error)
+    }
+}

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -23,18 +23,60 @@ pub(super) struct IpamResult {
     pub(super) dns: Map<String, Value>,
 }
 
+impl IpamResult {
+    /// Whether an address has a gateway, or a route of its IP version needs one.
+    pub(super) fn implies_gateway(&self, ip: &Ip) -> bool {
+        let needs_gateway = |route: &Route| {
+            route.gw.is_none() && route.dst.addr().is_ipv4() == ip.address.addr().is_ipv4()
+        };
+        ip.gateway.is_some() || self.routes.iter().any(needs_gateway)
+    }
+}
+
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub(super) struct Ip {
     pub(super) address: IpNet,
     pub(super) gateway: Option<IpAddr>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Route {
     pub(super) dst: IpNet,
     /// The route's next hop; `None` means the network's default gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gw: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) priority: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) table: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) scope: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) mtu: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) advmss: Option<u32>,
+}
+
+impl Route {
+    /// The default route of each IP version, through the first gateway that `ips` have in it.
+    pub(super) fn defaults(ips: &[Ip]) -> Vec<Self> {
+        let with_gateway =
+            |dst| Some(Self { dst, gw: Some(gateway_for(ips, dst)?), ..Self::default() });
+        [Ipv4Net::default().into(), Ipv6Net::default().into()]
+            .into_iter()
+            .filter_map(with_gateway)
+            .collect()
+    }
+
+    pub(super) fn is_default(&self) -> bool {
+        self.dst.prefix_len() == 0 && self.table.is_none()
+    }
+}
+
+pub(super) fn gateway_for(ips: &[Ip], destination: IpNet) -> Option<IpAddr> {
+    ips.iter()
+        .filter_map(|ip| ip.gateway)
+        .find(|gateway| gateway.is_ipv4() == destination.addr().is_ipv4())
 }
 
 #[derive(Debug, Default, Deserialize)]

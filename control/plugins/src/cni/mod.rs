@@ -1,19 +1,23 @@
 //! The CNI plug-in (specification 1.1.0) and the [`netavark`] plug-in for Podman. The runtime executes
 //! heddle once for each operation, which becomes requests to the API.
 //!
-//! Neither keeps state: an endpoint's name derives from its container ID and device name.
+//! Neither keeps state of its own: an endpoint's name derives from its container ID and device name.
 
 mod arguments;
 mod attachments;
+mod chained;
 mod commands;
 mod dhcp;
 mod error;
 mod ipam;
 pub mod netavark;
+mod networks;
+mod placeholder;
+mod pools;
+mod reference_keys;
 mod request;
 mod result;
 mod sandbox;
-mod static_routes;
 
 use std::env;
 use std::io::Read;
@@ -23,6 +27,8 @@ use serde_json::{Value, json};
 
 use error::{Code, Result};
 use request::{CNI_VERSIONS, Request};
+
+pub use chained::follow_chained_plugins;
 
 /// The environment variable that names the operation.
 pub const COMMAND: &str = "CNI_COMMAND";
@@ -60,10 +66,14 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     request.reject_unknown_keys()?;
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
-    let network = client::objects::Network::from_keys(commands::network_keys(&request, &ipam));
-    let settings =
-        result::ContainerSettings::new(&Default::default(), &network.unwrap_or_default(), &ipam);
-    settings.into_result(&request, result::Interface::default());
+    let network = client::objects::Network::from_keys(networks::requested_keys(&request, &ipam)?);
+    let settings = result::ContainerSettings::new(
+        &request,
+        &Default::default(),
+        &network.unwrap_or_default(),
+        &ipam,
+    );
+    settings.into_result(&request, Vec::new(), result::Interface::default());
     Ok(())
 }
 

@@ -1,16 +1,17 @@
 //! The netavark plug-in, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
+mod create;
 mod networks;
+mod options;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{IpAddr, Ipv6Addr};
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
+use std::path::Path;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use clap::Subcommand;
-use client::objects::{EndpointSpec, HostPort, Keys};
+use client::objects::{self, EndpointSpec, HostPort};
 use config::container::PODMAN_PREFIX;
 use config::is_name;
 use ipnet::IpNet;
@@ -20,12 +21,12 @@ use serde_json::{Value, json};
 
 use super::attachments::{self, Attachments};
 use super::error::{Code, Result};
-use super::ipam::{Ip, IpamResult};
-use super::read_stdin;
-use super::result::{self, ContainerSettings};
+use super::ipam::{Ip, Route};
 use super::sandbox::Sandbox;
-use super::static_routes::{self, StaticRoute};
-use crate::network::security_keys;
+use super::{pools, read_stdin, result};
+use crate::network::{is_managed, security_keys};
+use create::create;
+use options::{Network, Settings};
 
 pub use networks::{NETWORK_DIRECTORY, watch_removals};
 
@@ -63,28 +64,6 @@ struct Container {
 }
 
 #[derive(Debug, Deserialize)]
-struct Network {
-    #[serde(default)]
-    id: String,
-    name: String,
-    internal: bool,
-    #[serde(default)]
-    ipv6_enabled: bool,
-    subnets: Option<Vec<Subnet>>,
-    routes: Option<Vec<StaticRoute>>,
-    ipam_options: Option<BTreeMap<String, String>>,
-    /// The options of `podman network create -o`.
-    options: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Subnet {
-    subnet: IpNet,
-    gateway: Option<IpAddr>,
-    lease_range: Option<Value>,
-}
-
-#[derive(Debug, Deserialize)]
 struct PortMapping {
     container_port: u16,
     host_port: u16,
@@ -101,7 +80,11 @@ struct NetworkOptions {
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<IpAddr>>,
     static_mac: Option<String>,
+    options: Option<BTreeMap<String, String>>,
 }
+
+/// The metric of netavark's routes.
+const DEFAULT_METRIC: u32 = 100;
 
 /// The maximum number of published ports or ranges per container; each is a service.
 const MAX_PORTS: usize = 4_096;
@@ -131,7 +114,7 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let container: Container = read(text)?;
-    container.network.requested_config(Path::new("/"))?;
+    container.network.settings(Path::new("/"))?;
     container.host_ports()?;
     Ok(())
 }
@@ -151,58 +134,20 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
     Ok(Effect::Detached(container.endpoint_name()))
 }
 
-/// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
-/// DNS.
-fn create(api: &Path, mut network: Value) -> Result<Value> {
-    let spec = Network::deserialize(&network).map_err(|error| Code::Decode.error(error))?;
-    let (api, requested_keys) = spec.requested_config(api)?;
-    let client = Attachments::connect(&api)?;
-    networks::prune_conflicts(&client, &spec.name, &spec.subnet_prefixes())?;
-    let mut keys = with_default_driver(requested_keys.clone());
-    let exists = client.call(async |api| api.network(network_name(&keys)).await)?.is_some();
-    if !exists && spec.wants_addresses() && is_host_local(&keys) && !keys.contains_key("subnets") {
-        keys.insert("subnets".to_owned(), json!([networks::free_subnet(&client)?]));
-    }
-    let find_or_create =
-        |keys: &Keys| networks::find_or_create(&client, &spec.name, keys, &requested_keys);
-    let actual_network = match spec.with_ipv6_subnet(&keys) {
-        // Fall back to the network without an IPv6 subnet, because other settings may rule out IPv6, such as an MTU below 1280.
-        Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
-        None => find_or_create(&keys)?,
-    };
-    let has_ipv6 = has_ipv6(&actual_network.subnets);
-    if spec.ipv6_enabled && !has_ipv6 {
-        tracing::warn!(
-            network = actual_network.name,
-            "ignoring --ipv6: this network needs an IPv6 --subnet when it is first created"
-        );
-    }
-    if spec.wants_addresses() && actual_network.subnets.is_empty() {
-        tracing::warn!(
-            network = actual_network.name,
-            "containers get no addresses: this network needs a --subnet when it is first created"
-        );
-    }
-    network["ipv6_enabled"] = has_ipv6.into();
-    let subnets = result::with_gateways(&actual_network.subnets, &actual_network).into_iter();
-    let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
-    network["subnets"] = subnets.collect();
-    network["ipam_options"] = json!({ "driver": "none" });
-    network["dns_enabled"] = false.into();
-    Ok(network)
-}
-
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let options = &container.network_options;
-    let (api, requested_keys) = container.network.requested_config(api)?;
-    let client = Attachments::connect(&api)?;
-    let keys = with_default_driver(requested_keys.clone());
-    let required = security_keys(requested_keys.clone());
+    for option in options.options.iter().flat_map(BTreeMap::keys) {
+        tracing::warn!(option, "ignoring a container's option: it has no device on the host");
+    }
+    let settings = container.network.settings(api)?;
+    let client = Attachments::connect(&settings.api)?;
+    let lock = client.lock();
+    let keys = networks::keys_for_creation(&container.network, &settings);
+    let required = security_keys(settings.keys.clone());
     let network = networks::find_or_create(&client, &container.network.name, &keys, &required)?;
     client.remove_stale(PODMAN_PREFIX)?;
     let host_ports = container.host_ports()?;
-    // Remove duplicates: `podman network reload` lists the addresses of `--ip` twice.
-    let addresses = BTreeSet::from_iter(options.static_ips.iter().flatten());
+    let addresses = choose_addresses(&client, container, &settings, &network)?;
     let name = container.endpoint_name();
     let spec = EndpointSpec {
         name: &name,
@@ -210,33 +155,108 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
         kind: network.endpoint_kind(),
         netns: Some(netns),
         device: Some(&options.interface_name),
-        address: Some(addresses.into_iter().map(ToString::to_string).collect()),
+        address: Some(addresses.iter().map(ToString::to_string).collect()),
+        allocate: may_have_other_subnets(container, &settings, &network).then_some(false),
         mac: options.static_mac.as_deref(),
         aliases: Some(container.aliases()),
         reuse: true,
         ..EndpointSpec::default()
     };
     let endpoint = client.attach(&spec)?;
+    drop(lock);
     if !host_ports.is_empty() {
         let netns = ports::netns_of(&client, &name)?.unwrap_or_default();
         ports::publish(&client, &netns, host_ports)
-            .inspect_err(|_| _ = teardown(&api, container))?;
+            .inspect_err(|_| _ = teardown(api, container))?;
     }
     let sandbox = Sandbox::new(netns.to_owned(), options.interface_name.clone());
-    static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
-    let settings = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
-    let subnets =
-        settings.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
-    let interface = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
+    let ips = with_gateways(&endpoint.address, &container.network, &settings, &network);
+    let adds_defaults = !is_managed(&network) || network.name != settings.name();
+    if adds_defaults && settings.has_default_route && !network.internal {
+        let priority = settings.metric.or(Some(DEFAULT_METRIC));
+        let routes = Vec::from_iter(
+            Route::defaults(&ips).into_iter().map(|route| Route { priority, ..route }),
+        );
+        sandbox.add_routes(&routes).inspect_err(|_| _ = teardown(api, container))?;
+    }
+    add_static_routes(&sandbox, &container.network, adds_defaults);
+    let subnets = ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
+    let interface = json!({ "mac_address": endpoint.mac, "subnets": subnets.collect::<Vec<_>>() });
+    let servers = if settings.has_dns { network.gateways() } else { Vec::new() };
     Ok(json!({
-        "dns_server_ips": settings.gateways,
-        "dns_search_domains": if settings.gateways.is_empty() { Vec::new() } else { search_domains() },
+        "dns_server_ips": servers,
+        "dns_search_domains": if servers.is_empty() { Vec::new() } else { search_domains() },
         "interfaces": { &options.interface_name: interface },
     }))
 }
 
+/// Whether `network` has or may get the subnets of other networks on its device, from which the container must get no address.
+fn may_have_other_subnets(
+    container: &Container,
+    settings: &Settings,
+    network: &objects::Network,
+) -> bool {
+    let has_subnets = container.network.subnets.as_ref().is_some_and(|subnets| !subnets.is_empty());
+    network.name != settings.name()
+        || has_subnets && network.parent.is_some() && !is_managed(network)
+}
+
+/// The addresses that are not left to the daemon.
+fn choose_addresses(
+    client: &Attachments,
+    container: &Container,
+    settings: &Settings,
+    network: &objects::Network,
+) -> Result<Vec<IpAddr>> {
+    // Remove duplicates: `podman network reload` lists the addresses of `--ip` twice.
+    let fixed = BTreeSet::from_iter(container.network_options.static_ips.iter().flatten().copied());
+    let fixed = Vec::from_iter(fixed);
+    let subnets = container.network.subnets.as_deref().unwrap_or_default();
+    let versions = BTreeSet::from_iter(subnets.iter().map(|subnet| subnet.subnet.addr().is_ipv4()));
+    let has_ranges = subnets.iter().any(|subnet| subnet.lease_range.is_some());
+    let needs_several = subnets.len() > versions.len() && !is_managed(network);
+    if has_ranges || needs_several || may_have_other_subnets(container, settings, network) {
+        return pools::choose(client, network, &container.network.pools(&settings.keys), &fixed);
+    }
+    Ok(fixed)
+}
+
+/// Pairs each address or subnet with its gateway. A shared network does not have the routers of all its subnets.
+fn with_gateways(
+    addresses: &[IpNet],
+    spec: &Network,
+    settings: &Settings,
+    network: &objects::Network,
+) -> Vec<Ip> {
+    let mut ips = result::with_gateways(addresses, network);
+    for ip in ips.iter_mut().filter(|_| network.name != settings.name()) {
+        ip.gateway =
+            spec.subnet(ip.address.trunc()).and_then(|subnet| subnet.gateway).or(ip.gateway);
+    }
+    ips
+}
+
+/// Adds the routes of `--route`. One that cannot be installed causes a warning, and the container starts.
+fn add_static_routes(sandbox: &Sandbox, network: &Network, has_netavark_metrics: bool) {
+    for route in network.routes.iter().flatten() {
+        let priority = route.metric.or(Some(DEFAULT_METRIC));
+        let added =
+            Route { dst: route.destination, gw: route.gateway, priority, ..Route::default() };
+        let result = if route.gateway.is_none() {
+            Err("it has no gateway".to_owned())
+        } else if added.is_default() && route.metric.is_some() && !has_netavark_metrics {
+            Err("it would override the default route of a network with `manage_devices`".to_owned())
+        } else {
+            sandbox.add_routes(&[added]).map_err(|error| error.to_string())
+        };
+        if let Err(reason) = result {
+            tracing::warn!("ignoring the route to {}: {reason}", route.destination);
+        }
+    }
+}
+
 fn teardown(api: &Path, container: &Container) -> Result<Value> {
-    let (api, _) = container.network.requested_config(api)?;
+    let api = container.network.settings(api)?.api;
     let (client, name) = (Attachments::connect(&api)?, container.endpoint_name());
     let host_ports = container.host_ports().unwrap_or_default();
     let netns = if host_ports.is_empty() { None } else { ports::netns_of(&client, &name)? };
@@ -263,6 +283,12 @@ impl Container {
     fn aliases(&self) -> Vec<&str> {
         let mut other_aliases = BTreeSet::from_iter(self.network_options.aliases.iter().flatten());
         other_aliases.remove(&self.container_name);
+        for alias in other_aliases.extract_if(.., |alias| !is_name(alias)) {
+            tracing::warn!(
+                alias,
+                "ignoring an alias that is not a DNS name of at most 63 characters"
+            );
+        }
         let name = Some(&self.container_name).filter(|name| is_name(name));
         name.into_iter().chain(other_aliases).map(String::as_str).collect()
     }
@@ -286,80 +312,4 @@ impl Container {
         }
         Ok(host_ports)
     }
-}
-
-impl Network {
-    fn subnet_prefixes(&self) -> Vec<IpNet> {
-        self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect()
-    }
-
-    /// Whether heddle assigns the containers' IP addresses. False with `--ipam-driver none` or `dhcp`.
-    fn wants_addresses(&self) -> bool {
-        let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
-        driver.is_none_or(|driver| ["", "host-local"].contains(&driver.as_str()))
-    }
-
-    /// Adds a generated IPv6 subnet to `keys` if `--ipv6` was given without one and the network is host-local; otherwise `None`.
-    fn with_ipv6_subnet(&self, keys: &Keys) -> Option<Keys> {
-        let subnets = keys.get("subnets").map(Vec::<IpNet>::deserialize);
-        let mut subnets = subnets.transpose().ok()?.unwrap_or_default();
-        if !self.ipv6_enabled || !is_host_local(keys) || has_ipv6(&subnets) {
-            return None;
-        }
-        subnets.push(self.unique_local_subnet());
-        let mut keys = keys.clone();
-        keys.insert("subnets".to_owned(), json!(subnets));
-        Some(keys)
-    }
-
-    /// Derives a unique local IPv6 /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name and random ID.
-    fn unique_local_subnet(&self) -> IpNet {
-        let hash = digest(&SHA256, format!("{}/{}", self.name, self.id).as_bytes());
-        let mut octets = [0; 16];
-        octets[0] = 0xfd;
-        octets[1..6].copy_from_slice(&hash.as_ref()[..5]);
-        IpNet::new_assert(Ipv6Addr::from(octets).into(), 64)
-    }
-
-    /// Returns the API socket's path, and the `[[network]]` settings that Podman's network options request.
-    fn requested_config(&self, api: &Path) -> Result<(PathBuf, Keys)> {
-        let subnets = || self.subnets.iter().flatten();
-        if subnets().any(|subnet| subnet.lease_range.is_some()) {
-            let message = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
-            return Err(Code::UnsupportedField.error(message));
-        }
-        let mut keys = Keys::from_iter([("name".to_owned(), json!(self.name))]);
-        if self.internal {
-            keys.insert("internal".to_owned(), true.into());
-        }
-        // Podman passes numbers and booleans as strings.
-        let parse_value =
-            |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
-        let options = self.options.iter().flatten();
-        keys.extend(options.map(|(key, text)| (key.clone(), parse_value(text))));
-        let to_ipam_ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
-        attachments::set_subnets(&mut keys, &subnets().map(to_ipam_ip).collect::<Vec<_>>());
-        let api_option = keys.remove("api");
-        let api = api_option.as_ref().and_then(Value::as_str).map_or(api, Path::new).to_owned();
-        Ok((api, keys))
-    }
-}
-
-/// Whether a network is a bridge without a parent device. Only then can heddle choose its subnets without regard to a LAN or other hosts.
-fn is_host_local(keys: &Keys) -> bool {
-    keys["driver"] == "bridge" && !keys.contains_key("parent")
-}
-
-fn has_ipv6(subnets: &[IpNet]) -> bool {
-    subnets.iter().any(|subnet| subnet.addr().is_ipv6())
-}
-
-fn with_default_driver(mut requested: Keys) -> Keys {
-    requested.entry("driver").or_insert_with(|| "bridge".into());
-    requested
-}
-
-/// The name of heddle's network, which `-o name=` may override.
-fn network_name(keys: &Keys) -> &str {
-    keys.get("name").and_then(Value::as_str).unwrap_or_default()
 }

@@ -14,9 +14,10 @@ use serde_json::{Map, Value};
 
 use super::attachments;
 use super::error::{CniError, Code, Result};
+use super::reference_keys::{ReferenceKeys, is_reference_key};
 
 /// The supported CNI versions, the newest last.
-pub(super) const CNI_VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
+pub(super) const CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -24,6 +25,7 @@ pub(super) struct Request {
     /// The unparsed network configuration, which is passed on to the IPAM plug-in.
     pub(super) config_text: String,
     pub(super) config: Config,
+    pub(super) reference: ReferenceKeys,
     /// The environment variables that are not empty.
     pub(super) env_vars: BTreeMap<String, String>,
 }
@@ -85,17 +87,17 @@ pub(super) struct PortMapping {
 }
 
 /// Rates in bits per second and bursts in bits; zero means no limit.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct Bandwidth {
     #[serde(alias = "IngressRate")]
-    ingress_rate: u64,
+    pub(super) ingress_rate: u64,
     #[serde(alias = "IngressBurst")]
-    ingress_burst: u64,
+    pub(super) ingress_burst: u64,
     #[serde(alias = "EgressRate")]
-    egress_rate: u64,
+    pub(super) egress_rate: u64,
     #[serde(alias = "EgressBurst")]
-    egress_burst: u64,
+    pub(super) egress_burst: u64,
 }
 
 /// Burst sizes in this range, in bits, are honoured. Larger ones are ignored as defaults: Kubernetes specifies only rates, and containerd
@@ -136,8 +138,8 @@ struct Attachment {
     device: String,
 }
 
-/// CNI configuration keys that are not passed to heddle's network. `ipMasq` is ignored because `[outside]` configures masquerading.
-const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
+/// CNI configuration keys that are not passed to heddle's network.
+const IGNORED_KEYS: [&str; 3] = ["type", "args", "capabilities"];
 /// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
 pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
 const RUNTIME_KEY_PREFIX: &str = "cni.dev/";
@@ -163,7 +165,14 @@ impl Request {
         let variables = variables.filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        Ok(Self { api, config_text: text.to_owned(), config, env_vars: variables.collect() })
+        let reference = ReferenceKeys::read(&config.others).map_err(decode_error)?;
+        Ok(Self {
+            api,
+            config_text: text.to_owned(),
+            config,
+            reference,
+            env_vars: variables.collect(),
+        })
     }
 
     pub(super) fn env_var(&self, name: &str) -> Result<String> {
@@ -177,7 +186,11 @@ impl Request {
 
     pub(super) fn reject_unknown_keys(&self) -> Result<()> {
         let keys = self.network_keys();
-        if let Some((key, value)) = keys.iter().find(|(key, _)| !NETWORK.has(key)) {
+        for (key, value) in keys.iter().filter(|(key, _)| !NETWORK.has(key)) {
+            if self.reference.are_present && NETWORK.nearest(key).is_none() {
+                tracing::warn!(key, "ignoring an unknown key, as the reference plugins do");
+                continue;
+            }
             let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let suggestion = suggestion.unwrap_or_default();
             let message = format!("unknown key `{key}`, which is {value}{suggestion}");
@@ -217,14 +230,20 @@ impl Request {
         Ok(Some(list.into_iter().flatten().map(name_of).collect()))
     }
 
-    /// The settings of heddle's network, as the body of an API request that creates it.
+    /// The name of the network that heddle creates for this configuration.
+    pub(super) fn network_name(&self) -> String {
+        config::container::shortened(&self.config.name)
+    }
+
+    /// The configuration's keys that neither CNI nor a reference plug-in defines, and the network's name.
     pub(super) fn network_keys(&self) -> Map<String, Value> {
         let mut keys = self.config.others.clone();
         keys.retain(|key, _| {
-            !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_KEY_PREFIX)
+            !IGNORED_KEYS.contains(&&**key)
+                && !key.starts_with(RUNTIME_KEY_PREFIX)
+                && !is_reference_key(key)
         });
-        keys.insert("name".to_owned(), self.config.name.clone().into());
-        keys.entry("driver").or_insert_with(|| "bridge".into());
+        keys.insert("name".to_owned(), self.network_name().into());
         let mut dns = self.config.dns.clone();
         dns.retain(|key, _| NETWORK_DNS_KEYS.contains(&key.as_str()));
         if !dns.is_empty() {

@@ -3,19 +3,22 @@
 use std::net::IpAddr;
 
 use client::objects::{Endpoint, Network};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::ipam::{Ip, IpamResult, Route};
+use super::ipam::{Ip, IpamResult, Route, gateway_for};
 use super::request::{NETWORK_DNS_KEYS, Request, Resolver};
+use crate::network::is_managed;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Interface {
     pub(super) name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) sandbox: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mac: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mtu: Option<u64>,
@@ -28,7 +31,7 @@ pub(super) struct IpConfig {
     pub(super) interface: usize,
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     gateway: Option<IpAddr>,
-    /// The IP version; only in CNI 0.4.0.
+    /// The IP version; only before CNI 1.0.0.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     version: Option<char>,
 }
@@ -42,46 +45,94 @@ pub(super) fn parse_entries<T: DeserializeOwned>(
     entries.map(|entry| T::deserialize(entry).ok()).collect()
 }
 
+/// The metric of a default route that the configuration has not asked for, so that one which another plug-in adds comes first.
+const IMPLIED_ROUTE_METRIC: u32 = 1025;
+
 #[derive(Debug)]
 pub(super) struct ContainerSettings {
-    pub(super) mac: Option<String>,
-    pub(super) ips: Vec<Ip>,
-    pub(super) routes: Vec<Route>,
+    mac: Option<String>,
+    ips: Vec<Ip>,
+    routes: Vec<Route>,
+    /// The routes that the daemon has not added.
+    pub(super) routes_to_add: Vec<Route>,
     /// heddle's gateway addresses in the network.
-    pub(super) gateways: Vec<IpAddr>,
+    gateways: Vec<IpAddr>,
     dns: Map<String, Value>,
 }
 
 impl ContainerSettings {
-    pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
-        let next_hops = network.next_hops();
-        let next_hop_for = |dst: IpNet| {
-            next_hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
+    pub(super) fn new(
+        request: &Request,
+        endpoint: &Endpoint,
+        network: &Network,
+        ipam: &IpamResult,
+    ) -> Self {
+        let adds_defaults = !is_managed(network) || network.name != request.network_name();
+        let mut ips = with_gateways(&endpoint.address, network);
+        for ip in ips.iter_mut().filter(|_| adds_defaults) {
+            let allocated = ipam.ips.iter().find(|allocated| allocated.address == ip.address);
+            ip.gateway = ip.gateway.or(allocated.and_then(|allocated| allocated.gateway));
+        }
+        let with_gateway = |route: &Route| {
+            let is_on_link = route.scope.is_some_and(|scope| scope > 0);
+            Route {
+                gw: route.gw.or(gateway_for(&ips, route.dst).filter(|_| !is_on_link)),
+                ..*route
+            }
         };
-        let default_prefixes = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
-        let default_dsts = default_prefixes.filter(|_| !network.internal);
-        let default_routes =
-            default_dsts.filter_map(|dst| Some(Route { dst, gw: Some(next_hop_for(dst)?) }));
-        let ipam_routes = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
-        let ipam_routes = ipam_routes
-            .map(|route| Route { gw: route.gw.or_else(|| next_hop_for(route.dst)), ..*route });
+        let mut routes: Vec<_> = ipam.routes.iter().map(with_gateway).collect();
+        let mut implied = if network.internal { Vec::new() } else { Route::defaults(&ips) };
+        if !adds_defaults || network.internal {
+            for route in routes
+                .extract_if(.., |route| route.is_default())
+                .filter(|route| !implied.contains(route))
+            {
+                tracing::warn!(
+                    "ignoring the route to {}: network `{}` decides the default route",
+                    route.dst,
+                    network.name
+                );
+            }
+        }
+        let mut routes_to_add = routes.clone();
+        if adds_defaults {
+            let reference = &request.reference;
+            let is_listed = |default: &Route| {
+                routes.iter().any(|route| route.is_default() && route.dst == default.dst)
+            };
+            implied.retain(|default| {
+                !is_listed(default) && (reference.is_default_gateway || !reference.are_present)
+            });
+            let priority = (!reference.is_default_gateway).then_some(IMPLIED_ROUTE_METRIC);
+            routes_to_add.extend(implied.iter().map(|route| Route { priority, ..*route }));
+        }
         Self {
             mac: endpoint.mac.clone(),
-            ips: with_gateways(&endpoint.address, network),
-            routes: default_routes.chain(ipam_routes).collect(),
+            ips,
+            routes: [implied, routes].concat(),
+            routes_to_add,
             gateways: network.gateways(),
             dns: ipam.dns.clone(),
         }
     }
 
-    /// Builds the CNI result: the previous plug-in's result plus this interface, its addresses, routes and DNS settings.
-    pub(super) fn into_result(self, request: &Request, device: Interface) -> Value {
+    /// Builds the CNI result: the previous plug-in's result plus these interfaces, and the addresses, routes and DNS settings. The plug-in
+    /// `firewall` takes the first interface for the bridge.
+    pub(super) fn into_result(
+        self,
+        request: &Request,
+        host_devices: Vec<String>,
+        device: Interface,
+    ) -> Value {
         let version = &request.config.cni_version;
         let mut result = Value::Object(request.config.prev_result.clone().unwrap_or_default());
+        let host_devices =
+            host_devices.into_iter().map(|name| json!(Interface { name, ..Interface::default() }));
+        append_all(&mut result["interfaces"], host_devices.collect());
         let if_index = result["interfaces"].as_array().map_or(0, Vec::len);
         let ips = self.ips.iter().map(|ip| {
             let family = if ip.address.addr().is_ipv4() { '4' } else { '6' };
-            let version = (version == "0.4.0").then_some(family);
+            let version = version.starts_with("0.").then_some(family);
             json!(IpConfig {
                 address: ip.address,
                 interface: if_index,
@@ -109,7 +160,9 @@ impl ContainerSettings {
             dns.extend(searches.as_ref().map(|list| ("search".to_owned(), json!(list))));
             dns.extend(options.as_ref().map(|list| ("options".to_owned(), json!(list))));
         }
-        dns.entry("nameservers").or_insert_with(|| json!(self.gateways));
+        if !request.reference.are_present {
+            dns.entry("nameservers").or_insert_with(|| json!(self.gateways));
+        }
         dns
     }
 }
@@ -140,6 +193,7 @@ mod tests {
     #[test]
     fn cni_result_appends_to_the_previous_plugins_result() {
         let network = json!({
+            "name": "pods",
             "gateway": ["10.66.0.1"],
             "gateway6": [],
             "reserved": { "router": "10.66.0.9", "printer": "10.66.0.8" },
@@ -162,7 +216,8 @@ mod tests {
         let endpoint = Endpoint::deserialize(endpoint).unwrap();
         let device =
             Interface { name: "eth0".into(), sandbox: "/ns".into(), ..Interface::default() };
-        let settings = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
+        let settings =
+            ContainerSettings::new(&request, &endpoint, &network, &IpamResult::default());
         let eth0 = json!({ "name": "eth0", "mac": "02:42:0a:42:00:02", "sandbox": "/ns" });
         let ip = json!({
             "version": "4", "address": "10.66.0.2/24", "gateway": "10.66.0.9", "interface": 1,
@@ -174,6 +229,6 @@ mod tests {
             "routes": [{ "dst": "0.0.0.0/0", "gw": "10.66.0.9" }],
             "dns": { "domain": "example.org", "nameservers": ["10.66.0.1"] },
         });
-        assert_eq!(settings.into_result(&request, device), expected);
+        assert_eq!(settings.into_result(&request, Vec::new(), device), expected);
     }
 }

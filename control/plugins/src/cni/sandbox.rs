@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use ipnet::IpNet;
+use netdev::netlink::container_route::RouteOptions;
 use netdev::netlink::{self, Link, Netlink};
 use netdev::netns::Netns;
 
@@ -43,6 +44,18 @@ impl Sandbox {
         link.map(|link| work(netlink, &link)).transpose().map_err(io_error)
     }
 
+    /// Whether a namespace is gone, or has no device of an endpoint. The alias of that device ends with the endpoint's name.
+    pub(super) fn lacks_endpoint(netns: &str, endpoint: &str) -> bool {
+        match Netns::open(netns).and_then(|netns| netns.run(|| Netlink::open()?.links())) {
+            Ok(Ok(links)) => !links
+                .iter()
+                .filter_map(|link| link.alias.as_ref())
+                .any(|alias| alias.ends_with(endpoint)),
+            Ok(Err(_)) => false,
+            Err(error) => error.is_gone(),
+        }
+    }
+
     pub(super) fn addresses(&self) -> Result<Option<Vec<IpNet>>> {
         let prefixes = self.with_device(|netlink, link| netlink.addresses(link.index))?;
         let to_prefix = |(address, length)| IpNet::new(address, length).ok();
@@ -52,8 +65,19 @@ impl Sandbox {
     /// Adds routes through the device, and returns its MTU.
     pub(super) fn add_routes(&self, routes: &[Route]) -> Result<Option<u32>> {
         self.with_device(|netlink, link| {
-            for Route { dst, gw } in routes {
-                netlink.add_route((dst.network(), dst.prefix_len()), *gw, link.index)?;
+            for route in routes {
+                let mut options = RouteOptions::default();
+                options.via = route.gw;
+                options.metric = route.priority;
+                options.table = route.table;
+                options.scope = route.scope;
+                options.mtu = route.mtu;
+                options.advmss = route.advmss;
+                netlink.add_container_route(
+                    (route.dst.network(), route.dst.prefix_len()),
+                    link.index,
+                    options,
+                )?;
             }
             Ok(link.mtu)
         })

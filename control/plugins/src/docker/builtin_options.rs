@@ -5,6 +5,10 @@ use super::options::OptionError;
 /// Docker's option for the default host address of published ports.
 pub(super) const HOST_IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
 pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
+pub(super) const INHIBIT_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4";
+/// The options that the engine itself applies, with any driver.
+pub(super) const ENGINE_OPTIONS: [&str; 2] =
+    ["com.docker.network.advertise_addr_nmsgs", "com.docker.network.advertise_addr_ms"];
 /// Docker's options that enable IPv4 and IPv6. Recent engines handle them by allocating subnets; older ones pass them to the driver.
 pub(super) const IP_VERSION_OPTIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
@@ -35,16 +39,22 @@ pub(super) fn translate_option<'o>(
         "ipvlan_flag" => accept_if(text == "bridge", "the flags are bridge and private"),
         "bridge.name" => Ok(Some(("bridge", text))),
         "bridge.trusted_host_interfaces" => {
-            accept_if(false, "use the gateway mode nat-unprotected or routed")
+            Ok((!text.is_empty()).then_some(("trusted_devices", text)))
         }
         "bridge.default_bridge" => accept_if(!flag(key, text)?, "the default network is Docker's"),
-        "bridge.inhibit_ipv4" => {
-            accept_if(!flag(key, text)?, "only a network with a parent has no gateway")
-        }
+        // `parse_network` applies it.
+        "bridge.inhibit_ipv4" => flag(key, text).map(|_| None),
         "bridge.enable_ip_masquerade" => Ok((!flag(key, text)?).then_some(("masquerade", "false"))),
         "bridge.gateway_mode_ipv4" => Ok((text != "nat").then_some(("gateway_mode", text))),
         "bridge.gateway_mode_ipv6" => Ok((text != "nat").then_some(("gateway_mode6", text))),
         "host_ipv4" | "host_ipv6" => Ok(Some(("snat", text))),
+        _ if key.contains('.')
+            && !key.starts_with("com.docker.network.")
+            && !key.starts_with("heddle.") =>
+        {
+            tracing::warn!(option = key, "ignoring a network option of another program");
+            Ok(None)
+        }
         _ => Ok(Some((key, text))),
     }
 }

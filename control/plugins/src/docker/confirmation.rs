@@ -122,8 +122,16 @@ impl Driver {
 
     async fn remove_unconfirmed(&self, id: &str, entry: Entry) -> Result<()> {
         let Entry { name, is_owned, .. } = &entry;
-        let network = self.api().await.network(name).await?.unwrap_or_default();
-        if !network.endpoints.is_empty() {
+        let has_endpoints = self
+            .api()
+            .await
+            .network(name)
+            .await?
+            .is_some_and(|network| !network.endpoints.is_empty());
+        if !has_endpoints && self.leave_parent(id).await? {
+            return Ok(());
+        }
+        if has_endpoints {
             // A network with endpoints is kept: it may belong to a second Docker Engine on this host.
             let entry = Entry { is_unconfirmed: false, shared_keys: None, ..entry };
             return Ok(self.state.write(id, Some(entry))?);

@@ -10,6 +10,7 @@ use serde_json::{Value, from_value, json};
 use tokio::sync::{Mutex, Notify, RwLock};
 
 use super::engine::Engine;
+use super::engine_process::EngineProcess;
 use super::error::{DriverError, Result};
 use super::ipam::{ADDRESS_SPACES, Pools};
 use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
@@ -24,6 +25,8 @@ pub(super) struct Driver {
     client: AsyncClient,
     /// The Docker Engine API client for looking up the names of networks and containers; unset if the engine's socket is unknown.
     pub(super) engine: OnceCell<Engine>,
+    /// The process that has connected last.
+    pub(super) engine_process: Cell<EngineProcess>,
     pub(super) scope: Scope,
     pub(super) state: StateFile,
     pub(super) pools: Pools,
@@ -74,6 +77,7 @@ impl Driver {
         Self {
             client,
             engine: OnceCell::new(),
+            engine_process: Cell::default(),
             scope,
             state,
             pools: Pools::default(),
@@ -111,7 +115,11 @@ impl Driver {
             }
             "NetworkDriver.GetCapabilities" => {
                 let scope = if self.scope == Scope::Swarm { "global" } else { "local" };
-                json!({ "Scope": scope, "ConnectivityScope": "global" })
+                json!({ "Scope": scope, "ConnectivityScope": "global", "GwAllocChecker": self.scope == Scope::Local })
+            }
+            "NetworkDriver.GwAllocCheck" => {
+                let [ipv4, ipv6] = options::skipped_gateways(&from_value(body)?);
+                json!({ "SkipIPv4": ipv4, "SkipIPv6": ipv6 })
             }
             "IpamDriver.GetDefaultAddressSpaces" => json!({
                 "LocalDefaultAddressSpace": ADDRESS_SPACES[0],
@@ -139,10 +147,10 @@ impl Driver {
                 json!(self.publish_ports(&from_value(body)?).await?)
             }
             "NetworkDriver.RevokeExternalConnectivity" => {
-                json!(self.unpublish_ports(&endpoint_of(body)?).await?)
+                json!(self.revoke_ports(&endpoint_of(body)?).await?)
             }
+            "NetworkDriver.Leave" => json!(self.move_unrevoked_ports(&endpoint_of(body)?).await),
             "IpamDriver.GetCapabilities"
-            | "NetworkDriver.Leave"
             | "NetworkDriver.DiscoverNew"
             | "NetworkDriver.DiscoverDelete" => Value::Null,
             _ => return Ok(None),
@@ -169,10 +177,19 @@ impl Driver {
             Some(_) => self.shareable_keys(&request.network, &network).await?,
             None => None,
         };
-        let entry = Entry { is_owned: true, shared_keys, ..options::entry(request, &network)? };
+        let lan = network.parent.is_some().then(|| options::lan_part(request));
+        let entry =
+            Entry { is_owned: true, shared_keys, lan, ..options::entry(request, &network)? };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
+        if self.join_parent(&request.network, &entry, &network).await? {
+            return Ok(());
+        }
         match self.api().await.network(&network.name).await? {
-            None => self.create_owned(&request.network, entry, &network.keys).await,
+            None => {
+                self.create_owned(&request.network, entry, &network.keys).await?;
+                self.update_direct_routing().await;
+                Ok(())
+            }
             // Docker retries a request whose reply was lost, so a network that already exists for this ID is not an error.
             Some(_) if self.state.owner(&entry.name).as_ref() == Some(&request.network) => Ok(()),
             Some(_) => Err(DriverError::NetworkExists(network.name)),
@@ -202,6 +219,9 @@ impl Driver {
     }
 
     async fn delete_network(&self, request: &NetworkRequest) -> Result<()> {
+        if self.leave_parent(&request.network).await? {
+            return Ok(());
+        }
         let Some(Entry { name, is_owned, shared_keys, .. }) = self.state.find(&request.network)
         else {
             return Ok(());

@@ -3,13 +3,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::http::request;
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -19,6 +20,7 @@ use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+use super::activation::would_start_engine;
 use super::engine_objects::{Container, Event, Info, NetworkDetails, NodeState};
 
 type Result<T, E = EngineError> = std::result::Result<T, E>;
@@ -45,6 +47,8 @@ struct ErrorBody {
 #[derive(Debug, Clone)]
 pub(super) struct Engine {
     socket: PathBuf,
+    /// The API version of the next request.
+    version: Arc<Mutex<String>>,
 }
 
 pub(super) struct Events {
@@ -53,6 +57,9 @@ pub(super) struct Events {
     buffer: Vec<u8>,
 }
 
+/// The newest API version whose objects heddle is tested with. An engine that refuses it is asked in its own.
+const API_VERSION: &str = "1.51";
+const PING_PATH: &str = "/_ping";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded plug-in before it responds.
@@ -60,7 +67,7 @@ const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {
     pub(super) fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned() }
+        Self { socket: socket.to_owned(), version: Arc::new(Mutex::new(API_VERSION.to_owned())) }
     }
 
     /// Lists the objects at `path` that pass Docker's `filters`.
@@ -94,7 +101,7 @@ impl Engine {
     /// The node's swarm state, from the `Swarm` header of `/_ping`. Engines before version 23 lack the
     /// header, and are asked for `/info`, which is slow because it runs several programs.
     pub(super) async fn node_state(&self) -> Result<NodeState> {
-        let ping = self.get("/_ping").await?;
+        let ping = self.get(PING_PATH).await?;
         Ok(match ping.headers().get("swarm") {
             Some(state) => NodeState::parse(state.to_str().unwrap_or_default()),
             None => self.get_json::<Info>("/info").await?.swarm.state(),
@@ -120,14 +127,49 @@ impl Engine {
 
     /// Sends a request, and returns the response before its body is read.
     async fn open(&self, request: request::Builder, body: Vec<u8>) -> Result<Response<Incoming>> {
+        let request = request.header("host", "docker").body(Full::new(Bytes::from(body)));
+        let request = request.map_err(|error| EngineError::Http(error.into()))?;
+        let version = self.version.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let response = self.send(request.clone(), &version).await?;
+        // Every response names the engine's newest version.
+        let newest = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+        let Some(newest) = newest
+            .filter(|newest| *newest != version && response.status() == StatusCode::BAD_REQUEST)
+        else {
+            return Ok(response);
+        };
+        let response = self.send(request, newest).await?;
+        if response.status() != StatusCode::BAD_REQUEST {
+            *self.version.lock().unwrap_or_else(PoisonError::into_inner) = newest.to_owned();
+        }
+        Ok(response)
+    }
+
+    async fn connect(&self) -> io::Result<UnixStream> {
+        let socket = self.socket.clone();
+        if socket.exists()
+            && tokio::task::spawn_blocking(move || would_start_engine(&socket)).await?
+        {
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the engine is stopped"));
+        }
+        UnixStream::connect(&self.socket).await
+    }
+
+    async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        version: &str,
+    ) -> Result<Response<Incoming>> {
+        if request.uri() != PING_PATH {
+            let uri = format!("/v{version}{}", request.uri()).parse::<hyper::Uri>();
+            *request.uri_mut() = uri.map_err(|error| EngineError::Http(error.into()))?;
+        }
         let io_error = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
-        let stream = UnixStream::connect(&self.socket).await.map_err(io_error)?;
+        let stream = self.connect().await.map_err(io_error)?;
         let http_error = |error: hyper::Error| EngineError::Http(error.into());
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(http_error)?;
         tokio::spawn(connection);
-        let request = request.header("host", "docker").body(Full::new(Bytes::from(body)));
-        let request = request.map_err(|error| EngineError::Http(error.into()))?;
         sender.send_request(request).await.map_err(http_error)
     }
 

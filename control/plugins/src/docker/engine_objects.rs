@@ -157,6 +157,14 @@ pub(super) struct NetworkDetails {
     ipam: Ipam,
 }
 
+/// An inspected network.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkEndpoints {
+    /// Also those that are in no container.
+    pub(super) containers: BTreeMap<String, ContainerEndpoint>,
+}
+
 impl NetworkDetails {
     pub(super) fn has_ip_ranges(&self) -> bool {
         let pools = self.ipam.pools.as_deref().unwrap_or_default();

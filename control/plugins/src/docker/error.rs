@@ -26,10 +26,12 @@ pub(super) enum DriverError {
     #[error(transparent)]
     Mismatch(#[from] Mismatch),
     #[error(transparent)]
+    Unshareable(#[from] crate::segment::Unshareable),
+    #[error(transparent)]
     Port(#[from] PortSyntaxError),
     #[error(transparent)]
     PrefixLength(#[from] PrefixLenError),
-    #[error("cannot publish ports of IP protocol {0}: only TCP and UDP are supported")]
+    #[error("cannot publish ports of IP protocol {0}: only TCP, UDP and SCTP are supported")]
     Protocol(u8),
     #[error(
         "network `{0}` already exists in heddle; to share it, use --ipam-driver heddle --ipam-opt name={0}"

@@ -18,6 +18,13 @@ pub(super) struct CreateNetwork {
     pub(super) v6: Option<Vec<Subnet>>,
 }
 
+/// Asks before `CreateNetwork` whether a network needs gateway addresses.
+#[derive(Debug, Deserialize)]
+pub(super) struct GatewayCheck {
+    #[serde(rename = "Options", default)]
+    pub(super) options: BTreeMap<String, Value>,
+}
+
 /// A subnet chosen by Docker's IPAM driver.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -72,6 +79,13 @@ pub(super) struct EndpointRequest {
     pub(super) options: Option<Options>,
 }
 
+impl EndpointRequest {
+    /// The container's port bindings.
+    pub(super) fn bindings(&self) -> &[PortBinding] {
+        self.options.as_ref().and_then(|options| options.published.as_deref()).unwrap_or_default()
+    }
+}
+
 /// The addresses that Docker has assigned to an endpoint. The driver chooses those that are empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -86,6 +100,9 @@ pub(super) struct Interface {
 pub(super) struct Options {
     #[serde(rename = "com.docker.network.portmap", default)]
     pub(super) published: Option<Vec<PortBinding>>,
+    /// Whether the container's IPv4 and IPv6 gateways differ. Engine 28 tells both endpoints, and Engine 29 only that of IPv4.
+    #[serde(rename = "com.docker.network.driver.private.no_proxy_6to4", default)]
+    pub(super) has_two_gateways: bool,
     /// Docker's own options and the user's `driver-opt`.
     #[serde(flatten)]
     pub(super) others: BTreeMap<String, Value>,

@@ -4,6 +4,7 @@
 //! the reply arrives. Handlers are therefore fast and idempotent. Docker announces each network only once,
 //! so the networks are kept in a state file. `confirmation` and `aliases` ask the engine for the rest.
 
+mod activation;
 mod aliases;
 mod allocation_errors;
 mod autolock;
@@ -13,6 +14,7 @@ mod driver;
 mod endpoints;
 mod engine;
 mod engine_objects;
+mod engine_process;
 mod enrolment;
 mod error;
 mod host_services;
@@ -28,9 +30,11 @@ mod node_setup;
 mod options;
 mod orphans;
 mod pacing;
+mod ports;
 mod problems;
 mod reply;
 mod services;
+mod shared_parent;
 mod signals;
 mod state;
 mod swarm;
@@ -76,7 +80,7 @@ const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// Docker Engine is assumed to have exited if it has had no connection to the plug-in for this long.
+/// How often to check whether Docker Engine has exited, while it has no connection to the plug-in.
 const ENGINE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The HTTP server of the Docker network and IPAM plug-in.
@@ -119,7 +123,7 @@ impl Plugin {
             tokio::select! {
                 Some(_) = connections.join_next() => {
                     was_connected = true;
-                    if connections.is_empty() {
+                    if connections.is_empty() && !driver.engine_process.get().is_running() {
                         driver.creation_times.take();
                     }
                 }
@@ -128,13 +132,16 @@ impl Plugin {
                     let task_driver = Rc::clone(&driver);
                     cleanups.spawn_local(retry_cleanup(async move || task_driver.clean_up_once().await));
                 }
-                // A running Docker Engine keeps its connections open, so a period without any connection means that it has exited.
+                // Engine 29 also closes idle connections.
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
-                    was_connected = false;
-                    driver.schedule_orphan_cleanup();
+                    if !driver.engine_process.get().is_running() {
+                        was_connected = false;
+                        driver.schedule_orphan_cleanup();
+                    }
                 }
                 accepted = socket.accept() => match accepted {
                     Ok(stream) => {
+                        driver.engine_process.set(engine_process::EngineProcess::of(&stream));
                         connections.spawn_local(serve_connection(stream, Rc::clone(&driver)));
                     }
                     Err(error) => {
@@ -184,7 +191,10 @@ async fn remove_leftovers(driver: Rc<Driver>) {
 
 async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
-    let sync_aliases = async || driver.sync_aliases(engine).await;
+    let sync_aliases = async || {
+        tokio::try_join!(driver.sync_aliases(engine), driver.remove_unlisted_endpoints(engine))
+            .map(drop)
+    };
     let alias_task = tasks::retry_event_stream("read the names of containers", sync_aliases);
     tokio::join!(alias_task, driver.confirm_networks());
 }

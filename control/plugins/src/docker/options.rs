@@ -10,11 +10,12 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::builtin_options::{
-    HOST_IP_OPTION, IP_VERSION_OPTIONS, PREFIX_OPTION, flag, translate_option,
+    ENGINE_OPTIONS, HOST_IP_OPTION, INHIBIT_OPTION, IP_VERSION_OPTIONS, PREFIX_OPTION, flag,
+    translate_option,
 };
 use super::error::DriverError;
-use super::message::{CreateNetwork, Subnet};
-use super::state::Entry;
+use super::message::{CreateNetwork, GatewayCheck, Subnet};
+use super::state::{Entry, LanPart};
 use crate::network::set_gateways;
 
 #[derive(Debug, PartialEq, Error)]
@@ -70,12 +71,14 @@ enum ValueType {
     Flag,
     /// A comma-separated list of values.
     List,
+    /// A list of devices, separated by colons or commas.
+    Devices,
     /// A list of `NAME=VALUE`.
     Table,
 }
 
 /// The network options, named as in `[[network]]`.
-const NETWORK_OPTIONS: [(&str, ValueType); 25] = [
+const NETWORK_OPTIONS: [(&str, ValueType); 28] = [
     ("name", ValueType::Text),
     ("driver", ValueType::Text),
     ("parent", ValueType::Text),
@@ -91,6 +94,9 @@ const NETWORK_OPTIONS: [(&str, ValueType); 25] = [
     ("multicast_snooping", ValueType::Flag),
     ("gateway_mode", ValueType::Text),
     ("gateway_mode6", ValueType::Text),
+    ("direct_routing", ValueType::Flag),
+    ("trusted_devices", ValueType::Devices),
+    ("docker_ports", ValueType::Flag),
     ("masquerade", ValueType::Flag),
     ("snat", ValueType::List),
     ("io", ValueType::Text),
@@ -119,12 +125,18 @@ pub(super) fn parse_network(request: &CreateNetwork) -> Result<Network, DriverEr
     let reserved = subnets().flat_map(|subnet| &subnet.reserved);
     let mut reserved: BTreeMap<_, _> = reserved.map(|(name, net)| (&**name, net.addr())).collect();
     let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
+    let without_gateway = subnets_without_gateway(request);
+    if !without_gateway.is_empty() && !settings.contains_key("parent") {
+        settings.insert("no_gateway".to_owned(), json!(without_gateway));
+    }
     for (name, router, key) in DEFAULT_GATEWAYS {
         if let Some(address) = reserved.remove(name) {
             reserved.insert(router, address);
             // With an explicit default gateway, `--gateway` is heddle's own address, even in a network with a parent device.
             let family_gateways =
                 gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
+            let family_gateways = family_gateways
+                .filter(|gateway| !without_gateway.iter().any(|net| net.contains(*gateway)));
             settings.insert(key.to_owned(), json!(family_gateways.collect::<Vec<_>>()));
         }
     }
@@ -133,6 +145,53 @@ pub(super) fn parse_network(request: &CreateNetwork) -> Result<Network, DriverEr
     }
     set_gateways(&mut settings, &gateways);
     Ok(Network::from_keys(settings)?)
+}
+
+/// The subnets in which heddle takes no address.
+fn subnets_without_gateway(request: &CreateNetwork) -> Vec<ipnet::IpNet> {
+    let skipped = skipped_gateways(&GatewayCheck { options: request.options.clone() });
+    let has_no_gateway = |subnet: &&Subnet| {
+        let is_v4 = subnet.pool.addr().is_ipv4();
+        subnet.gateway.is_none() && skipped[usize::from(!is_v4)]
+            || is_v4 && inhibits_ipv4(&request.options)
+            || config::Subnet::shared(subnet.pool).is_link_local()
+    };
+    subnets(request).filter(has_no_gateway).map(|subnet| subnet.pool).collect()
+}
+
+/// For IPv4 and IPv6: whether Docker's own options ask it to allocate no gateway address, as with the bridge driver.
+pub(super) fn skipped_gateways(GatewayCheck { options }: &GatewayCheck) -> [bool; 2] {
+    let is_isolated = |version| {
+        let mode =
+            generic_option(options, &format!("com.docker.network.bridge.gateway_mode_{version}"));
+        mode.is_some_and(|mode| mode == "isolated")
+    };
+    let is_internal = options.get(INTERNAL_OPTION) == Some(&Value::Bool(true));
+    [is_isolated("ipv4") || is_internal && inhibits_ipv4(options), is_isolated("ipv6")]
+}
+
+fn inhibits_ipv4(options: &BTreeMap<String, Value>) -> bool {
+    generic_option(options, INHIBIT_OPTION)
+        .is_some_and(|text| flag(INHIBIT_OPTION, &text) == Ok(true))
+}
+
+fn generic_option<'o>(options: &'o BTreeMap<String, Value>, key: &str) -> Option<Cow<'o, str>> {
+    options.get(GENERIC_OPTIONS_KEY)?.get(key).map(value_text)
+}
+
+pub(super) fn lan_part(request: &CreateNetwork) -> LanPart {
+    let gateways = subnets(request).filter_map(|subnet| Some(subnet.gateway?.addr()));
+    LanPart {
+        subnets: subnets(request).map(|subnet| subnet.pool).collect(),
+        routers: default_gateways(request).chain(gateways).collect(),
+    }
+}
+
+/// Whether the engine publishes the ports of a network's containers. It publishes none in an internal network or with a parent.
+pub(super) fn has_docker_ports(network: &Network) -> bool {
+    network.keys.get("docker_ports") == Some(&Value::Bool(true))
+        && !network.internal
+        && network.parent.is_none()
 }
 
 /// Sets `driver`, unless it is given: to the driver that the other keys require (such as overlay for `encrypted`), or else to `default`.
@@ -159,7 +218,9 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
 
 /// The `--opt` options that configure the network itself, without those that only affect how this Docker Engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    let is_per_engine = |key: &str| [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key);
+    let is_per_engine = |key: &str| {
+        [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key) || ENGINE_OPTIONS.contains(&key)
+    };
     let options =
         request.options.get(GENERIC_OPTIONS_KEY).and_then(Value::as_object).into_iter().flatten();
     options
@@ -168,7 +229,7 @@ pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (
 
 /// Builds the state file entry for a Docker network on heddle's `network`, with the options that apply only to this Docker Engine.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let get_option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(value_text);
+    let get_option = |key: &str| generic_option(&request.options, key);
     for (key, is_v4) in IP_VERSION_OPTIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
         if let Some(value) = get_option(key)
@@ -189,7 +250,14 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
         return Err(OptionError::invalid(PREFIX_OPTION, "the start of a device name", prefix));
     }
     let host_address = get_option(HOST_IP_OPTION).map(parse_address).transpose()?;
+    if host_address.is_some() && has_docker_ports(network) {
+        return Err(OptionError::Contradiction(
+            "docker_ports".to_owned(),
+            HOST_IP_OPTION.to_owned(),
+        ));
+    }
     Ok(Entry {
+        opens_routed_ports: true,
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
         // Docker treats 0.0.0.0 in `host_binding_ipv4` as unset, which means all IPv4 and IPv6 addresses.
@@ -272,11 +340,18 @@ pub(super) fn value_text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
-/// The DNS aliases in a container's `aliases` driver option. Any other driver option that is not Docker's own is an error.
+/// The DNS aliases in a container's `aliases` driver option. Options of other programs are ignored, as by Docker's drivers. One that
+/// resembles a key of `[[port]]` is an error.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
-    let mut generic_options = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
-    if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES_OPTION) {
-        return Err(OptionError::UnknownForContainer(key.clone()));
+    for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && *key != ALIASES_OPTION)
+    {
+        if config::PORT.has(key)
+            || key == "alias"
+            || config::PORT.nearest(key) == Some(ALIASES_OPTION)
+        {
+            return Err(OptionError::UnknownForContainer(key.clone()));
+        }
+        tracing::warn!(option = key, "ignoring a container's driver option");
     }
     let names = others.get(ALIASES_OPTION).and_then(Value::as_str);
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
@@ -300,6 +375,7 @@ fn parse_value(key: &str, text: &str) -> Result<Value, OptionError> {
         }
         ValueType::Flag => flag(key, text).map(Value::from),
         ValueType::List => Ok(text.split(',').map(str::trim).collect()),
+        ValueType::Devices => Ok(text.split([':', ',']).map(str::trim).collect()),
         ValueType::Table => {
             let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
             pairs.collect::<Option<_>>().ok_or_else(|| syntax_error("a list of NAME=ADDRESS"))
@@ -406,7 +482,6 @@ mod tests {
             (json!({ "vni": "many" }), "`vni` must be a number, not `many`"),
             (json!({ &vni_option: "67", "vni": "68" }), "contradict"),
             (json!({ &vni_option: "67,68" }), "one VNI"),
-            (json!({ docker_option("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
             (json!({ docker_option("bridge.enable_icc"): "no" }), "true or false"),
             (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
         ] {
@@ -416,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn container_driver_options_other_than_aliases_are_rejected() {
+    fn container_driver_options_are_rejected_only_if_they_resemble_heddles() {
         let container_options = |key: &str| {
             BTreeMap::from([
                 (key.to_owned(), json!("db, sql")),
@@ -425,6 +500,7 @@ mod tests {
         };
         assert_eq!(aliases(&container_options("aliases")), Ok(vec!["db", "sql"]));
         assert_eq!(aliases(&container_options("com.docker.network.endpoint.sysctls")), Ok(vec![]));
+        assert_eq!(aliases(&container_options("team")), Ok(vec![]));
         assert!(aliases(&container_options("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

@@ -1,18 +1,77 @@
 //! Clean-up of the endpoints and networks that Docker Engine was creating when it was killed. The restarted
 //! engine has no record of them, and creates them again under other IDs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use client::objects::{EndpointKind, Port, PortState};
 use ipnet::IpNet;
 
-use super::driver::{DEVICE_PREFIX, Driver, NAME_PREFIX};
+use super::driver::{DEVICE_PREFIX, Driver, NAME_PREFIX, object_name};
+use super::engine::{Engine, EngineError};
+use super::engine_objects::NetworkEndpoints;
 use super::error::Result;
+use super::services::SyncError;
 use super::state::Entry;
 
+/// How long the engine may take to store an endpoint after `CreateEndpoint`.
+const STORE_DELAY: Duration = Duration::from_secs(5);
+
 impl Driver {
+    /// Removes the endpoints that the engine does not list. It drops its record of one that it could not delete, as while heddle was down.
+    pub(super) async fn remove_unlisted_endpoints(&self, engine: &Engine) -> Result<(), SyncError> {
+        let suspects = self.unlisted_endpoints(engine).await?;
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        tokio::time::sleep(STORE_DELAY).await;
+        let unlisted = &suspects & &self.unlisted_endpoints(engine).await?;
+        // One that is in a container belongs to a second engine.
+        let is_orphan = |port: &&Port| {
+            unlisted.contains(&port.name)
+                && (port.state != PortState::Serving || is_unattached(port))
+        };
+        for Port { name, .. } in self.api().await.ports().await?.iter().filter(is_orphan) {
+            match self.remove_endpoint(name).await {
+                Ok(()) => tracing::info!(name, "removed an endpoint that Docker does not have"),
+                Err(error) => {
+                    tracing::warn!(name, %error, "cannot remove an orphaned Docker endpoint")
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn unlisted_endpoints(&self, engine: &Engine) -> Result<BTreeSet<String>, SyncError> {
+        let mut unlisted = BTreeSet::new();
+        for network in self.state.network_names() {
+            let ids = Vec::from_iter(
+                self.state.owner(&network).into_iter().chain(self.state.docker_ids_using(&network)),
+            );
+            let mut names = self.api().await.network(&network).await?.unwrap_or_default().endpoints;
+            names.retain(|name| name.starts_with(NAME_PREFIX) && !ids.is_empty());
+            for id in &ids {
+                match engine.get_json::<NetworkEndpoints>(&format!("/networks/{id}")).await {
+                    Ok(listed) => names.retain(|name| {
+                        listed
+                            .containers
+                            .values()
+                            .all(|endpoint| object_name(&endpoint.id) != *name)
+                    }),
+                    // The network is a second engine's.
+                    Err(EngineError::Rejected(_)) => names.clear(),
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            unlisted.extend(names);
+        }
+        Ok(unlisted)
+    }
+
     /// Schedules the removal of orphaned endpoints and networks, after Docker Engine has exited or restarted.
     pub(super) fn schedule_orphan_cleanup(&self) {
+        self.creation_times.take();
         self.needs_orphan_cleanup.set(true);
         self.cleanup_wakeup.notify_one();
     }
@@ -46,6 +105,7 @@ impl Driver {
         for network in self.state.unused_ipam_networks() {
             self.release_network(&network).await?;
         }
+        self.update_direct_routing().await;
         Ok(())
     }
 

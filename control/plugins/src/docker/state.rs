@@ -36,6 +36,24 @@ pub(super) struct Entry {
     /// The settings for recreating an overlay that Docker Engines on several hosts share, or will share once Docker has stored it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) shared_keys: Option<Keys>,
+    /// Whether published ports are also open where the bridge driver opens them: in every routed network of a container, and with the
+    /// engine's settings for direct routing. It is false for the networks of versions before 0.4.0, which blocked both.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) opens_routed_ports: bool,
+    /// The keys that the network has from the engine's own settings.
+    #[serde(default, skip_serializing_if = "Keys::is_empty")]
+    pub(super) engine_keys: Keys,
+    /// Set for a network with a parent, which other Docker networks may share.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lan: Option<LanPart>,
+}
+
+/// A Docker network's part of a heddle network with a parent.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct LanPart {
+    pub(super) subnets: Vec<ipnet::IpNet>,
+    /// The next hops of default routes, in order of preference.
+    pub(super) routers: Vec<IpAddr>,
 }
 
 impl Entry {

@@ -75,6 +75,8 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
                     socket.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
                 match (socket, model.routing(&network.spec.name).mode(is_v4)) {
                     (Some(socket), GatewayMode::Routed) => forward.routed.push(socket),
+                    // heddle cannot translate SCTP's ports behind the shared link.
+                    (None, _) if protocol == dataplane::wire::protocol::SCTP => {}
                     _ => forward.sockets.push(socket.unwrap_or(placeholder)),
                 }
             }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use config::GatewayMode;
 use dataplane::ids::{MacAddr, Mtu};
 use model::{Desired, Model, Network, PlanError};
 use netdev::netlink::{self, Link, Netlink};
@@ -22,6 +23,9 @@ struct Bridge {
     mtu: Mtu,
     /// The name of heddle's TAP that is a port of the bridge.
     tap_name: Option<String>,
+    /// Whether the endpoints' packets for the gateway bypass the bridge, so that other programs' DNAT can return them to the network.
+    /// Only unfiltered networks do that, because ebtables and `physdev` matches then miss those packets.
+    has_bypass: bool,
 }
 
 impl Bridges {
@@ -74,7 +78,10 @@ impl Bridge {
                 config::Device::Tap { name, .. } => Some(name.clone()),
                 _ => None,
             });
-        Self { mac: network.gateway_mac, mtu: network.spec.mtu, tap_name }
+        let routing = model.routing(&network.spec.name);
+        let has_bypass =
+            [true, false].map(|is_v4| routing.mode(is_v4)).contains(&GatewayMode::Unfiltered);
+        Self { mac: network.gateway_mac, mtu: network.spec.mtu, tap_name, has_bypass }
     }
 
     fn configure(&self, netlink: &mut Netlink, link: &Link) -> Result<(), netlink::Error> {
@@ -88,8 +95,23 @@ impl Bridge {
             netlink.set_up(link.index)?;
         }
         let port = self.tap_name.as_ref().map(|name| netlink.link(name)).transpose()?.flatten();
-        let port = port.filter(|port| port.master != Some(link.index));
-        port.map_or(Ok(()), |port| netlink.set_master(port.index, Some(link.index)))
+        let Some(port) = port else { return Ok(()) };
+        let is_new_port = port.master != Some(link.index);
+        if is_new_port {
+            netlink.set_master(port.index, Some(link.index))?;
+        }
+        if netlink.has_bridge_bypass(&port)? {
+            if self.has_bypass && !is_new_port && link.mac == self.mac {
+                return Ok(());
+            }
+            netlink.remove_bridge_bypass(&port)?;
+        }
+        if self.has_bypass
+            && let Some(bridge) = netlink.link_at(link.index)?
+        {
+            netlink.add_bridge_bypass(&port, &bridge)?;
+        }
+        Ok(())
     }
 }
 

@@ -49,7 +49,14 @@ pub fn device_location(
 pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Option<PortSpec> {
     let network = model.networks.get(&endpoint.spec.network)?;
     let Some(guest) = model.guest(&endpoint.spec.name).map(|guest| &guest.spec) else {
-        return Some(endpoint_spec(instance, endpoint, network));
+        let mut spec = endpoint_spec(instance, endpoint, network);
+        if let PortSpec::Tap(TapDevice { config, .. }) | PortSpec::Veth(VethDevice { config, .. }) =
+            &mut spec
+        {
+            config.is_managed =
+                endpoint.is_host_port() || model.routing(&network.spec.name).manages_devices();
+        }
+        return Some(spec);
     };
     let (mac, addresses, gateways, source_routes) = Default::default();
     let config = device_config(instance, guest.tap(), endpoint, network);
@@ -203,6 +210,7 @@ fn device_config(
         addresses: endpoint.addresses.clone(),
         gateways: first_hop.into_iter().chain(other_family).collect(),
         source_routes: source_routes(endpoint, network),
+        is_managed: true,
     }
 }
 

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use config::{OUTSIDE, Outside};
 use dataplane::ids::{MacAddr, Mtu};
 use dataplane::port::tap::device::TapError;
-use dataplane::wire::ipv6;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use netdev::ethtool;
@@ -33,13 +32,15 @@ pub(super) struct DeviceConfig {
     pub gateways: Vec<IpAddr>,
     /// Pairs of a source address and the gateway for its packets, overriding the default routes.
     pub source_routes: Vec<(IpAddr, IpAddr)>,
+    /// Whether heddle adds the default routes, and undoes what others have changed: `manage_devices`.
+    pub is_managed: bool,
 }
 
 /// Prints the type and field names of released versions, because a hot restart compares this
 /// output: see the `Debug` implementation of [`PortSpec`](super::port_spec::PortSpec).
 impl fmt::Debug for DeviceConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, alias, instance, mac, mtu, addresses, gateways, source_routes } = self;
+        let Self { name, alias, instance, mac, mtu, addresses, gateways, source_routes, .. } = self;
         f.debug_struct("Wanted")
             .field("name", name)
             .field("alias", alias)
@@ -54,6 +55,10 @@ impl fmt::Debug for DeviceConfig {
 }
 
 impl DeviceConfig {
+    pub(super) fn port_name(&self) -> &str {
+        self.alias.strip_prefix(&self.instance).unwrap_or_default()
+    }
+
     pub(super) fn location_in(&self, netns: &Path) -> DeviceLocation {
         let (name, alias) = (self.name.clone(), self.alias.clone());
         DeviceLocation { netns: netns.to_owned(), name, alias }
@@ -186,6 +191,13 @@ pub(super) fn configure_link(
     link: &Link,
     config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
+    if link.up && !config.is_managed {
+        // The network would drop larger packets.
+        if link.mtu > u32::from(config.mtu.bytes()) {
+            netlink.set_mtu(link.index, u32::from(config.mtu.bytes()))?;
+        }
+        return add_addresses(netlink, link, config);
+    }
     if link.mac != config.mac {
         change_mac(netlink, link, config.mac)?;
     }
@@ -198,7 +210,7 @@ pub(super) fn configure_link(
     }
     netlink.set_queue_length(link.index, TX_QUEUE_LEN)?;
     // `hostnet` manages the addresses of the host's own devices.
-    let port_name = config.alias.strip_prefix(&config.instance).unwrap_or_default();
+    let port_name = config.port_name();
     if Outside::is_host_port(port_name) && !link.up {
         hostnet::prepare_device(&config.name);
     }
@@ -214,8 +226,16 @@ pub(super) fn configure_link(
     }
     // Add addresses last: removing a subnet's primary address may remove its secondaries
     // (`net.ipv4.conf.all.promote_secondaries`).
+    add_addresses(netlink, link, config)
+}
+
+fn add_addresses(
+    netlink: &mut Netlink,
+    link: &Link,
+    config: &DeviceConfig,
+) -> Result<(), DeviceError> {
     for address in &config.addresses {
-        netlink.add_address(link.index, (address.addr(), address.prefix_len()))?;
+        netlink.add_address_with_broadcast(link.index, (address.addr(), address.prefix_len()))?;
     }
     Ok(())
 }
@@ -227,7 +247,7 @@ pub(super) fn set_up(
     config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
     netlink.set_up(link.index)?;
-    for is_ipv6 in [false, true] {
+    for is_ipv6 in [false, true].into_iter().filter(|_| config.is_managed) {
         match config.gateways.iter().find(|gateway| gateway.is_ipv6() == is_ipv6) {
             Some(gateway) => netlink.offer_default_route(*gateway, link.index)?,
             None => netlink.remove_default_route(is_ipv6, link.index)?,
@@ -243,16 +263,7 @@ pub(super) fn set_up(
 /// once.
 fn change_mac(netlink: &mut Netlink, link: &Link, mac: MacAddr) -> Result<(), DeviceError> {
     netlink.set_mac(link.index, mac)?;
-    let addresses = netlink.addresses(link.index)?;
-    let old_addresses: Vec<_> =
-        addresses.into_iter().filter(|(address, _)| is_link_local(*address)).collect();
-    for address in &old_addresses {
-        netlink.remove_address(link.index, *address)?;
-    }
-    if !old_addresses.is_empty() {
-        netlink.add_address(link.index, (ipv6::link_local(mac).into(), 64))?;
-    }
-    Ok(())
+    Ok(netlink.renew_link_local(link.index, mac)?)
 }
 
 fn is_link_local(address: IpAddr) -> bool {

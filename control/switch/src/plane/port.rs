@@ -48,6 +48,8 @@ pub struct Port {
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
     open_count: u32,
+    /// Whether the namespace of a runtime's container has ended. A later one at its path belongs to another container.
+    is_abandoned: bool,
     limits: RateLimits,
     closed_stats: Option<XskStats>,
     /// For an underlay: describes a peer that AF_XDP cannot reach, and why.
@@ -146,6 +148,7 @@ impl Port {
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
             open_count: 0,
+            is_abandoned: false,
             spec,
             closed_stats: None,
             xdp_unreachable_peer: None,

@@ -185,8 +185,17 @@ mod tests {
         let (mac, mtu) = (MacAddr::from_u64(0x0200_0000_0067), Mtu::ETHERNET);
         let [name, alias, instance] = ["eth0", "h:a", "h:"].map(str::to_owned);
         let (addresses, gateways, source_routes) = Default::default();
-        let config =
-            DeviceConfig { name, alias, instance, mac, mtu, addresses, gateways, source_routes };
+        let config = DeviceConfig {
+            name,
+            alias,
+            instance,
+            mac,
+            mtu,
+            addresses,
+            gateways,
+            source_routes,
+            is_managed: true,
+        };
         let spec = PortSpec::Veth(VethDevice { netns: "a".into(), config, io: Io::Auto });
         assert_eq!(spec.queue_key().unwrap(), "veth Auto eth0 h:a a");
         assert_eq!(

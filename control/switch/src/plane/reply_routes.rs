@@ -37,7 +37,7 @@ impl ReplyRoutes {
             self.follow_other_endpoints(change);
             match change {
                 Change::ServiceAdded(service) | Change::ServiceChanged { new: service, .. }
-                    if needs_routes(service) =>
+                    if needs_routes(model, service) =>
                 {
                     let backends = service.targets();
                     backends
@@ -45,7 +45,7 @@ impl ReplyRoutes {
                         .for_each(|endpoint| self.request(endpoint));
                 }
                 Change::EndpointAdded(endpoint) | Change::EndpointChanged { new: endpoint, .. }
-                    if model.backed_here(endpoint).any(|service| needs_routes(service)) =>
+                    if model.backed_here(endpoint).any(|service| needs_routes(model, service)) =>
                 {
                     self.request(endpoint);
                 }
@@ -106,9 +106,13 @@ impl ReplyRoutes {
     }
 }
 
-/// Docker publishes a container's own ports on the endpoint that has its default route, so those need none.
-fn needs_routes(service: &Service) -> bool {
-    service.spec.is_published() && !service.spec.is_container_port()
+/// Docker publishes a container's own ports on the endpoint that has its default route, so those need none. They are also open
+/// in each of its routed networks.
+fn needs_routes(model: &Model, service: &Service) -> bool {
+    let routing = model.routing(&service.spec.network);
+    let is_routed =
+        [routing.mode(true), routing.mode(false)].contains(&config::GatewayMode::Routed);
+    service.spec.is_published() && (is_routed || !service.spec.is_container_port())
 }
 
 /// Pairs the source of each route with the subnets of the container's other networks.

@@ -300,7 +300,8 @@ impl Reservation {
 fn sockets_of(forward: &Forward) -> impl Iterator<Item = (Reservation, ProxyConfig)> {
     let Forward { publication, sockets, .. } = forward;
     let socket_count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
-    let ports = publication.ports.clone().take(socket_count).filter(|_| !sockets.is_empty());
+    let has_proxy = !sockets.is_empty() && publication.protocol != protocol::SCTP;
+    let ports = publication.ports.clone().take(socket_count).filter(move |_| has_proxy);
     ports.zip(0..).map(move |(port, offset)| {
         let shift_port =
             |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));

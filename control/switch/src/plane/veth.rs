@@ -8,6 +8,7 @@
 //! A new pair has one queue, or one per worker for AF_XDP. An existing pair is adopted with any number.
 
 use std::cell::RefMut;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
 use base::hash::fnv1a;
@@ -143,7 +144,8 @@ fn open(
     }
     let is_adopted = old_heddle_end.is_some();
     if !is_adopted {
-        private.add_veth(&name, &config.name, queues, Some(netns))?;
+        let index = heddle_end_index(private, config)?;
+        private.add_veth_at(index, &name, &config.name, queues, Some(netns))?;
     }
     let heddle_end = find_link(private, &name)?;
     let mut configure_pair = || -> Result<(), DeviceError> {
@@ -264,6 +266,22 @@ fn heddle_end_mtu(mtu: Mtu) -> u32 {
     u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
+/// The index for heddle's end of a new veth; 0 lets the kernel choose. The CNI plug-in gives a device of the host the same index, so
+/// that of its veths is far above the host's own.
+fn heddle_end_index(private: &mut Netlink, config: &DeviceConfig) -> Result<u32, DeviceError> {
+    const FIRST_INDEX: u32 = 1 << 28;
+    if !config.port_name().starts_with(config::container::CNI_PREFIX) {
+        return Ok(0);
+    }
+    loop {
+        let offset = RandomState::new().hash_one(&config.alias) % u64::from(FIRST_INDEX);
+        let index = FIRST_INDEX + u32::try_from(offset).unwrap_or_default();
+        if private.link_at(index)?.is_none() {
+            return Ok(index);
+        }
+    }
+}
+
 /// The name of heddle's end of a veth: a hash of the alias, which is too long for an interface name.
 fn heddle_end_name(config: &DeviceConfig) -> String {
     format!("hdl{:012x}", fnv1a(config.alias.bytes()) >> 16)
@@ -290,6 +308,7 @@ mod tests {
             addresses,
             gateways,
             source_routes: Vec::new(),
+            is_managed: true,
         }
     }
 

@@ -59,6 +59,30 @@ impl Netlink {
         self.add_if_missing("add an address to", index, request)
     }
 
+    /// Like [`Netlink::add_address`], with the broadcast address of an IPv4 subnet that has one.
+    pub fn add_address_with_broadcast(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
+        let mut message = address_message(index, address);
+        if let (IpAddr::V4(ip), length @ ..=30) = address {
+            let broadcast = Ipv4Addr::from_bits(ip.to_bits() | u32::MAX >> length);
+            message.attributes.push(AddressAttribute::Broadcast(broadcast));
+        }
+        self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
+    }
+
+    /// Replaces a device's IPv6 link-local addresses, if it has any, by the one of its new MAC address. The kernel derives it only once.
+    pub fn renew_link_local(&mut self, index: u32, mac: wire::ids::MacAddr) -> Result<(), Error> {
+        let mut old_addresses = self.addresses(index)?;
+        old_addresses
+            .retain(|(address, _)| matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        for address in &old_addresses {
+            self.remove_address(index, *address)?;
+        }
+        if !old_addresses.is_empty() {
+            self.add_address(index, (wire::ipv6::link_local(mac).into(), 64))?;
+        }
+        Ok(())
+    }
+
     /// Like [`Netlink::add_address`], without the prefix route.
     pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let mut message = address_message(index, address);

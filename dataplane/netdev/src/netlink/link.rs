@@ -203,11 +203,48 @@ impl Netlink {
         queues: u32,
         peer_netns: Option<&Netns>,
     ) -> Result<(), Error> {
+        self.add_veth_at(0, name, peer, queues, peer_netns)
+    }
+
+    /// Like [`Netlink::add_veth`], with this index for the end `name`, unless it is 0.
+    pub fn add_veth_at(
+        &mut self,
+        index: u32,
+        name: &str,
+        peer: &str,
+        queues: u32,
+        peer_netns: Option<&Netns>,
+    ) -> Result<(), Error> {
         let mut peer_attrs = queue_attributes(queues);
         peer_attrs.push(LinkAttribute::IfName(peer.to_owned()));
         peer_attrs.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
         let data = InfoData::Veth(InfoVeth::Peer(link_message(0, peer_attrs)));
-        self.create_link("add veth", name, InfoKind::Veth, Some(data), queue_attributes(queues))
+        let request =
+            new_link_request(index, name, InfoKind::Veth, Some(data), queue_attributes(queues));
+        self.modify(
+            Context { operation: "add veth", device: name },
+            request,
+            NLM_F_CREATE | NLM_F_EXCL,
+        )
+    }
+
+    /// Creates an IFB device with this index, unless it is 0.
+    pub fn add_ifb_at(&mut self, index: u32, name: &str) -> Result<(), Error> {
+        let request = new_link_request(index, name, InfoKind::Ifb, None, Vec::new());
+        self.modify(
+            Context { operation: "add IFB device", device: name },
+            request,
+            NLM_F_CREATE | NLM_F_EXCL,
+        )
+    }
+
+    /// The index of a veth's other end, in the namespace of that end.
+    pub fn peer_index(&mut self, index: u32) -> Result<Option<u32>, Error> {
+        let attributes = self.query_link_message(index, None)?.attributes;
+        Ok(attributes.into_iter().find_map(|attribute| match attribute {
+            LinkAttribute::Link(peer) => Some(peer),
+            _ => None,
+        }))
     }
 
     /// Creates a bridge without STP.
@@ -259,12 +296,9 @@ impl Netlink {
         device: &str,
         kind: InfoKind,
         data: Option<InfoData>,
-        mut attributes: Vec<LinkAttribute>,
+        attributes: Vec<LinkAttribute>,
     ) -> Result<(), Error> {
-        let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
-        attributes
-            .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
-        let request = NewLink(link_message(0, attributes));
+        let request = new_link_request(0, device, kind, data, attributes);
         self.modify(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
@@ -289,6 +323,18 @@ impl Netlink {
         request.header.flags.set(flag, is_on);
         self.modify_device(operation, index, SetLink(request), 0)
     }
+}
+
+fn new_link_request(
+    index: u32,
+    name: &str,
+    kind: InfoKind,
+    data: Option<InfoData>,
+    mut attributes: Vec<LinkAttribute>,
+) -> netlink_packet_route::RouteNetlinkMessage {
+    let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
+    attributes.extend([LinkAttribute::IfName(name.to_owned()), LinkAttribute::LinkInfo(info)]);
+    NewLink(link_message(index, attributes))
 }
 
 fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {

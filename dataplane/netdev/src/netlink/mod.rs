@@ -6,7 +6,9 @@
 //! an asynchronous client would need a runtime per namespace. Every wait is bounded.
 
 pub mod address;
+mod bridge_bypass;
 pub mod conntrack;
+pub mod container_route;
 mod decode;
 pub mod host_route;
 pub mod link;
@@ -24,6 +26,7 @@ pub mod route;
 mod route_dump;
 mod source;
 pub mod tap;
+pub mod token_bucket;
 pub mod vxlan;
 pub mod xdp;
 

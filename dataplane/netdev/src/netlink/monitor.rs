@@ -47,10 +47,19 @@ impl LinkEvents {
     }
 }
 
+impl std::os::fd::AsRawFd for Monitor {
+    fn as_raw_fd(&self) -> std::os::fd::RawFd {
+        self.0.socket.as_raw_fd()
+    }
+}
+
 impl Monitor {
     /// Subscribes in the calling thread's namespace.
     pub fn open() -> Result<Self, Error> {
-        Netlink::subscribe(LINK_GROUPS).map(Self)
+        let netlink = Netlink::subscribe(LINK_GROUPS)?;
+        rustix::io::ioctl_fionbio(&netlink.socket, true)
+            .map_err(|errno| Error::Open(errno.into()))?;
+        Ok(Self(netlink))
     }
 
     /// Takes the events since the last call, without blocking.

@@ -23,16 +23,23 @@ const LAST_PRIORITY: u32 = 0xc100;
 const FIRST_INGRESS: FilterList = FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
 const LAST_INGRESS: FilterList = FilterList { priority: LAST_PRIORITY, ..FIRST_INGRESS };
 const LAST_EGRESS: FilterList = FilterList { hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
+pub(super) const BRIDGE_BYPASS: FilterList =
+    FilterList { priority: LAST_PRIORITY + 1, ..FIRST_INGRESS };
 
 /// Identifies a list of a device's tc filters: the `clsact` hook (ingress or egress) and the priority.
 #[derive(Clone, Copy)]
-struct FilterList {
+pub(super) struct FilterList {
     hook: u16,
     priority: u32,
 }
 
 impl FilterList {
-    fn message(self, index: u32, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
+    pub(super) fn message(
+        self,
+        index: u32,
+        handle: u32,
+        attributes: Vec<TcAttribute>,
+    ) -> TcMessage {
         const ETH_P_ALL: u16 = 3;
         let mut message = TcMessage::default();
         message.header.index = index.cast_signed();
@@ -52,7 +59,7 @@ fn qdisc_message(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
     message
 }
 
-fn clsact_message(index: u32) -> TcMessage {
+pub(super) fn clsact_message(index: u32) -> TcMessage {
     let mut message = qdisc_message(index, TcHandle::CLSACT, "clsact");
     message.header.handle.major = TcHandle::CLSACT.major;
     message

@@ -92,6 +92,35 @@ fn prune(client: &Attachments, is_removed: impl Fn(&str, &NetworkSummary) -> boo
     Ok(())
 }
 
+/// The requested keys, and those that only a new network gets.
+pub(super) fn keys_for_creation(spec: &super::Network, settings: &super::Settings) -> Keys {
+    let mut keys = settings.keys.clone();
+    if *keys.entry("driver").or_insert("bridge".into()) != "overlay" {
+        keys.entry("manage_devices").or_insert(false.into());
+    }
+    if let Some(name) = spec.network_interface.as_ref().filter(|_| settings.is_host_local()) {
+        let name =
+            settings.local_vlan.map_or_else(|| name.clone(), |vlan| format!("{name}.{vlan}"));
+        if config::is_device(&name)
+            && Netlink::open().is_ok_and(|netlink| netlink.index_of(&name).is_none())
+        {
+            keys.entry("bridge").or_insert(name.into());
+        }
+    }
+    keys
+}
+
+/// Podman's own driver refuses such subnets.
+pub(super) fn warn_of_overlaps(client: &Attachments, subnets: &[IpNet]) -> Result<()> {
+    let is_free = free_subnet_test(client)?;
+    for subnet in subnets.iter().filter(|subnet| !is_free(subnet)) {
+        tracing::warn!(
+            "{subnet} is already used on the host or by another network, so two containers or hosts may have one address"
+        );
+    }
+    Ok(())
+}
+
 /// Returns a network, and creates it if necessary. A new network is marked for deletion together with the Podman network `owner`, except if
 /// it may be shared: by other hosts (an overlay), or by other Podman networks (selected with `-o name`).
 pub(super) fn find_or_create(
@@ -100,10 +129,13 @@ pub(super) fn find_or_create(
     keys: &Keys,
     required: &Keys,
 ) -> Result<Network> {
-    let name = super::network_name(keys);
-    let is_new = client.call(async |api| api.network(name).await)?.is_none();
+    let name = keys["name"].as_str().unwrap_or_default();
+    let is_new = match client.find_network(keys)? {
+        Some(other) if other.name != name => return client.share(other, keys),
+        existing => existing.is_none(),
+    };
     let network = client.network(name, keys, required)?;
-    if name != owner {
+    if name != config::container::shortened(owner) {
         client.call(async |api| api.delete_record(name, OWNER_RECORD).await)?;
     } else if is_new
         && network.driver != "overlay"
@@ -114,9 +146,8 @@ pub(super) fn find_or_create(
     Ok(network)
 }
 
-/// The first /24 of Podman's default pools, or else of 172.16.0.0/16, that overlaps no network of
-/// heddle or Podman and no route of the host.
-pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
+/// Returns a test for subnets that overlap no network of heddle or Podman and no route of the host.
+fn free_subnet_test(client: &Attachments) -> Result<impl Fn(&IpNet) -> bool> {
     let networks = client.call(AsyncClient::networks)?;
     let routes = Netlink::open().and_then(|mut netlink| netlink.destinations());
     let routes = routes.map_err(|error| Code::Io.error(error))?.into_iter();
@@ -124,10 +155,15 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
     let routes = routes.filter(|(_, length)| *length >= 8);
     let routes = routes.filter_map(|(address, length)| IpNet::new(address, length).ok());
     let used_subnets: Vec<IpNet> = routes.chain(podman_subnets()).collect();
-    let is_free = |subnet: &IpNet| {
+    Ok(move |subnet: &IpNet| {
         !networks.iter().any(|network| network.overlaps(subnet))
             && !used_subnets.iter().any(|other| other.contains(subnet) || subnet.contains(other))
-    };
+    })
+}
+
+/// The first free /24 of Podman's default pools, or else of 172.16.0.0/16.
+pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
+    let is_free = free_subnet_test(client)?;
     let first_octets = (89..=255).map(|second| (10, second)).chain([(172, 16)]);
     let addresses =
         first_octets.flat_map(|(a, b)| (0..=255).map(move |c| Ipv4Addr::new(a, b, c, 0)));

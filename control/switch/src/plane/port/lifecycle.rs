@@ -67,6 +67,9 @@ impl Port {
 
     /// Tries to open a closed port, and logs the outcome. The carrier of a new device stays down.
     pub(in crate::plane) fn reopen(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        if self.is_abandoned {
+            return Ok(());
+        }
         let old_reason = self.reason().map(str::to_owned);
         self.open(plane)?;
         match self.reason() {
@@ -129,6 +132,10 @@ impl Port {
         events: &PortLinkEvents,
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
+        if let Device::Tap { netns, .. } | Device::Driven { netns, .. } = &self.device {
+            self.is_abandoned =
+                current_netns != Some(*netns) && config::container::is_attachment(self.name());
+        }
         let had_carrier = self.has_carrier();
         let check = DeviceCheck { plane, spec: &self.spec, events };
         if let Some(reason) = check.close_reason(&mut self.device, current_netns, &self.offload) {

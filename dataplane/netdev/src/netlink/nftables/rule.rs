@@ -203,6 +203,17 @@ impl Rule {
         self
     }
 
+    /// Restricts the rule to packets whose `mark` has `value` in the bits of `mask`.
+    #[must_use]
+    pub fn if_mark_is(mut self, mark: Mark, value: u32, mask: u32) -> Self {
+        self.conditions.extend([
+            mark.load(),
+            mask_expr(&mask.to_ne_bytes()),
+            cmp_expr(&value.to_ne_bytes(), true),
+        ]);
+        self
+    }
+
     /// Makes the rule set `bits` in `mark` before its action. The mark's other bits stay.
     #[must_use]
     pub fn marking(mut self, mark: Mark, bits: u32) -> Self {
