@@ -11,7 +11,8 @@ use crate::engine::search_path;
 use crate::{heddle, result_of, within};
 
 /// The variables of `tests/environment` that name directories of programs outside the search path.
-const TOOL_VARIABLES: [&str; 2] = ["HEDDLE_PODMAN", "HEDDLE_KUBERNETES_PATH"];
+const TOOL_VARIABLES: [&str; 3] =
+    ["HEDDLE_PODMAN", "HEDDLE_TESTCONTAINERS", "HEDDLE_KUBERNETES_PATH"];
 
 /// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it simulates a power failure.
 #[derive(Debug)]

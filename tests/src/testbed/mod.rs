@@ -64,6 +64,11 @@ impl Testbed<()> {
         Self::with_lock(Some(TestLock::acquire()))
     }
 
+    /// Another empty testbed in the same test. It does not take the test lock again.
+    pub fn another(&self) -> Self {
+        Self::with_lock(None)
+    }
+
     /// Starts heddle on `host`. `tables` is its configuration after the `[host]` table.
     pub fn start_heddle(&self, host: &Container, memory: &str, tables: &str) -> Switch {
         let toml = host_section(self.directory(), &host.own_netns(), memory) + tables;

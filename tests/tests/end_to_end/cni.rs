@@ -58,8 +58,8 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
     let results = concurrently([&pod_a, &pod_b], |pod| runtime.run("ADD", pod, &config).unwrap());
     let result = &results[1];
     assert_eq!(result["cniVersion"], "1.1.0");
-    assert_eq!(result["interfaces"][0]["name"], DEVICE);
-    assert_eq!(result["interfaces"][0]["sandbox"], pod_b.path());
+    assert_eq!(result["interfaces"][2]["name"], DEVICE);
+    assert_eq!(result["interfaces"][2]["sandbox"], pod_b.path());
     assert_eq!(result["ips"][0]["gateway"], "10.66.0.1");
     assert_eq!(result["routes"][1], json!({ "dst": "::/0", "gw": "fd00:66::1" }));
     assert_eq!(result["dns"]["nameservers"], json!(["10.66.0.1", "fd00:66::1"]));
@@ -108,7 +108,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     let [front, client] = ["front", "client"].map(|name| testbed.add_namespace(name));
     let result = runtime.run("ADD", &front, &with_runtime_config(&runtime_config)).unwrap();
     assert_eq!(result_address(&result, 0), "10.66.0.77");
-    assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
+    assert_eq!(result["interfaces"][2]["mac"], "02:00:00:00:00:67");
     let dns = json!({ "nameservers": ["10.66.0.9"], "search": ["example.org"] });
     assert_eq!(result["dns"], dns);
 
@@ -363,7 +363,11 @@ fn podmans_unsupported_routes_cause_warnings() {
     ]);
     let created = Runtime::create().run_netavark(&["create"], &network).unwrap();
     let (container, warnings) = podman_container(&testbed, &created);
-    assert_eq!(warnings.matches("the route to").count(), 5, "{warnings}");
+    assert_eq!(warnings.matches("the route to").count(), 2, "{warnings}");
+    assert_contains_all(
+        &container.exec("ip route"),
+        &["10.69.0.8 dev eth0 metric 257", "default via 10.69.0.7 dev eth0 metric 2000"],
+    );
     assert!(container.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     assert!(container.exec("ip route get 203.0.113.129").contains("via 10.69.0.254"));
 }

@@ -21,7 +21,10 @@ fn conflist(version: &str, plugins: &[Value]) -> Value {
 /// Asserts a success result (section 5) that describes the container's only device.
 fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     assert_eq!(result["cniVersion"], version);
-    let [interface] = &result["interfaces"].as_array().unwrap()[..] else { panic!("{result}") };
+    let [bridge, _, interface] = &result["interfaces"].as_array().unwrap()[..] else {
+        panic!("{result}")
+    };
+    assert_eq!(*bridge, json!({ "name": "br-hd-pods" }));
     assert_eq!(interface["name"], DEVICE);
     assert_eq!(interface["sandbox"], container.path());
     let link = container.link(DEVICE).unwrap();
@@ -32,7 +35,7 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     for ip in result["ips"].as_array().unwrap() {
         let (address, length) = ip["address"].as_str().unwrap().split_once('/').unwrap();
         let address = (address.parse::<IpAddr>().unwrap(), length.parse().unwrap());
-        assert!(ip["interface"] == 0 && addresses.contains(&address), "{ip}, not {addresses:?}");
+        assert!(ip["interface"] == 2 && addresses.contains(&address), "{ip}, not {addresses:?}");
         assert!(ip["gateway"].as_str().unwrap().parse::<IpAddr>().is_ok());
         // Results have `version` only before 1.0.0.
         let family = if address.0.is_ipv4() { "4" } else { "6" };
@@ -50,7 +53,7 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 fn results_conform_to_every_supported_cni_version() {
     let (testbed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::create());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
-    let versions = ["0.4.0", "1.0.0", "1.1.0"];
+    let versions = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
     let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
     assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
     for (number, version) in versions.into_iter().enumerate() {
@@ -82,7 +85,7 @@ fn only_declared_capabilities_are_applied() {
     let result = cnitool.add(&container, runtime_config).unwrap();
     assert_valid_result(&result, "1.0.0", &container);
     assert_eq!(result["ips"][0]["address"], "10.66.0.77/24");
-    assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
+    assert_eq!(result["interfaces"][2]["mac"], "02:00:00:00:00:67");
 
     cnitool.check(&container).unwrap();
     container.change_link(DEVICE, |netlink, index| netlink.remove_default_route(false, index));

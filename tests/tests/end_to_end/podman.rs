@@ -208,3 +208,36 @@ fn networks_that_were_removed_while_heddle_was_stopped_are_replaced() {
     let names = podman.run("heddle show networks | awk '$2 == \"api\" { print $1 }'");
     assert_eq!(names, "kept\nname\nown");
 }
+
+test_cases! {
+    heddle_honours_podmans_flags_and_options: check_options("heddle"),
+    #[ignore = "slow"] the_bridge_honours_podmans_flags_and_options: check_options("bridge"),
+}
+
+fn check_options(driver: &'static str) {
+    let podman = Podman::start(driver);
+    let long_name = "long".repeat(20);
+    podman.create_network(
+        "backup",
+        "--subnet 10.66.0.0/24 --ip-range 10.66.0.67-10.66.0.70 -o metric=200 --disable-dns",
+    );
+    podman.create_network("side", "--subnet 10.67.0.0/24 -o no_default_route=1 -o isolate=true --interface-name brside --disable-dns");
+    let subnets = podman.create_network(&long_name, "--ipv6 --subnet fd00:68::/64 --disable-dns");
+    assert_contains_all(&subnets, &["fd00:68::/64", "10.89.0.0/24"]);
+    podman.run_container("web", &format!("--network backup,side,{long_name} --dns 192.0.2.53"));
+    if driver == "heddle" {
+        podman.run("systemctl restart heddle.service");
+    }
+    let inside = |line: &str| podman.run(&format!("podman exec web busybox {line}"));
+    assert_contains(&inside("ip address"), "10.66.0.67/24 brd 10.66.0.255");
+    assert_eq!(
+        inside("ip route | awk '/default/ { print $3, $NF }'"),
+        "10.89.0.1 100\n10.66.0.1 200"
+    );
+    assert_eq!(inside("grep nameserver /etc/resolv.conf"), "nameserver 192.0.2.53");
+    assert_contains(&podman.run("ip address show brside"), "10.67.0.1/24");
+    let overlap = podman.run(&format!(
+        "podman network create -d {driver} --subnet 10.66.0.0/24 -o vlan=7 twin 2>&1 || true"
+    ));
+    assert_contains(&overlap, "10.66.0.0/24 is already used");
+}

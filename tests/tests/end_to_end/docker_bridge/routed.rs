@@ -16,7 +16,7 @@ fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
         flows(Container(1), inside, PORTS[1]),
     ];
     for (options, source) in [
-        ("bridge.enable_icc=false", HOST_IPS),
+        ("bridge.enable_icc=false bridge.trusted_host_interfaces=other", HOST_IPS),
         (
             "bridge.gateway_mode_ipv4=routed bridge.gateway_mode_ipv6=nat-unprotected",
             [inside[0], HOST_IPS[1]],
@@ -31,7 +31,10 @@ fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
              bridge.gateway_mode_ipv6=nat-unprotected",
             inside,
         ),
-        (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST_ADDRESSES),
+        (
+            &format!("host_ipv4={ipv4} host_ipv6={ipv6} bridge.trusted_host_interfaces=other:wan"),
+            SECOND_HOST_ADDRESSES,
+        ),
     ] {
         let opt_flags =
             options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));

@@ -12,7 +12,7 @@ const ADD_POD: &str = r#"
     ip netns add ${pod:=pod}
     echo '{"cniVersion": "1.0.0", "name": "pods", "type": "heddle", "driver": "overlay"}' |
         CNI_COMMAND=ADD CNI_CONTAINERID=$pod CNI_NETNS=/run/netns/$pod CNI_IFNAME=eth0 /opt/cni/bin/heddle > /dev/null &&
-        ip -netns $pod -brief -4 address show eth0 | grep -o '10[0-9.]*'
+        ip -netns $pod -brief -4 address show eth0 | grep -o '10\.[0-9.]*'
 "#;
 
 #[test]

@@ -10,7 +10,8 @@ use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
 /// rename of a released one.
-const NEW_STATE_NAMES: [&str; 7] = [
+const NEW_STATE_NAMES: [&str; 8] = [
+    "boot_id",
     "busy-peers",
     "cluster-records.json",
     "fences.json",

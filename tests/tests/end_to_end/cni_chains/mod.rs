@@ -1,0 +1,5 @@
+//! heddle in the place of the reference plug-ins `bridge`, `ptp` and `macvlan`, which give the expected values.
+
+mod cases;
+mod generator;
+mod host;
