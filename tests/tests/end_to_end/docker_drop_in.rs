@@ -267,6 +267,16 @@ fn only_an_unconditional_last_drop_counts_as_the_policy_and_only_with_the_settin
 }
 
 #[test]
+fn allow_rules_are_in_place_before_the_policy_becomes_drop() {
+    let hosts = Hosts::start(&json!({}));
+    hosts.run("iptables -P FORWARD ACCEPT");
+    hosts.create_network("app", "-o com.docker.network.bridge.name=brapp");
+    hosts.host().retry("iptables -S FORWARD | grep 'brapp.*heddle:'");
+    hosts.run("sed -i 's/^last_drop/#&/' /etc/heddle/heddle.toml && heddle reload");
+    hosts.host().retry("! iptables -S FORWARD | grep heddle:");
+}
+
+#[test]
 fn heddle_starts_no_engine_through_its_socket_and_removes_endpoints_that_the_engine_lacks() {
     let hosts = Hosts::start(&json!({}));
     hosts.create_network("app", "-o name=app");

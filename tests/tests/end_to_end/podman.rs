@@ -234,7 +234,8 @@ fn check_options(driver: &'static str) {
         inside("ip route | awk '/default/ { print $3, $NF }'"),
         "10.89.0.1 100\n10.66.0.1 200"
     );
-    assert_eq!(inside("grep nameserver /etc/resolv.conf"), "nameserver 192.0.2.53");
+    // With its own driver, Podman repeats the line for each network.
+    assert_eq!(inside("grep nameserver /etc/resolv.conf | uniq"), "nameserver 192.0.2.53");
     assert_contains(&podman.run("ip address show brside"), "10.67.0.1/24");
     let overlap = podman.run(&format!(
         "podman network create -d {driver} --subnet 10.66.0.0/24 -o vlan=7 twin 2>&1 || true"

@@ -2,7 +2,7 @@
 //!
 //! They exist only while the chain's policy is `DROP`, and are kept at its end, so they override
 //! the policy but no rule of the administrator. With `host.last_drop_is_policy`, the chain ends
-//! before an unconditional last `DROP` or `REJECT`.
+//! before an unconditional last `DROP` or `REJECT`, and beside Docker the rules exist with any policy.
 
 use super::packet::{Field, Version};
 use super::program::{Program, ProgramError};
@@ -37,11 +37,13 @@ pub(super) fn reconcile(
     };
     let drop_index = last_drop(chain).filter(|_| last_drop_is_policy);
     let (rules, unreachable_rules) = chain.rules.split_at(drop_index.unwrap_or(chain.rules.len()));
-    let is_closed = chain.policy_drops || drop_index.is_some();
+    // Docker's own rules are permanent, so its users expect a change of the policy to lose no packet.
+    let is_permanent = last_drop_is_policy && chain.rules.iter().any(is_jump_to_docker);
+    let needs_rules = chain.policy_drops || drop_index.is_some() || is_permanent;
     let mut edits = plan_edits(unreachable_rules, device, Vec::new());
     // Those go in a pass of their own, since `iptables -D` removes the first occurrence and shifts the positions.
     if edits.is_empty() {
-        edits = plan_edits(rules, device, if is_closed { desired(version) } else { Vec::new() });
+        edits = plan_edits(rules, device, if needs_rules { desired(version) } else { Vec::new() });
     }
     let position = drop_index.map(|index| chain.rules[index].number.to_string());
     for (edit, rule) in &edits {
@@ -55,6 +57,10 @@ pub(super) fn last_drop(chain: &Chain) -> Option<usize> {
     let index = chain.rules.iter().rposition(|rule| !is_heddle_rule(rule))?;
     let rule = &chain.rules[index];
     (rule.action == Action::Drop && rule.conditions.is_empty()).then_some(index)
+}
+
+fn is_jump_to_docker(rule: &Rule) -> bool {
+    matches!(&rule.action, Action::Jump(chain) if chain == "DOCKER-USER")
 }
 
 /// Whether the rule is an allow rule of any heddle instance.
