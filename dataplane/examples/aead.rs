@@ -11,7 +11,7 @@ use std::error::Error;
 use std::time::Instant;
 
 use core_affinity::CoreId;
-use dataplane::aead::{AuthError, Backend, Cipher, Key};
+use dataplane::aead::{AuthError, Cipher, Implementation, Key};
 use dataplane::cpu::tsc;
 
 const ROUNDS: usize = 4001;
@@ -27,22 +27,22 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Err(format!("can't run on core {core_id}").into());
     }
     let started = Instant::now();
-    println!("chosen: {}, in {:?}", Backend::chosen(), started.elapsed());
+    println!("chosen: {}, in {:?}", Implementation::chosen(), started.elapsed());
     println!("{:<18} {:<8} {:>6} {:>6} {:>6}", "cipher", "back-end", "bytes", "seal", "open");
     for cipher in Cipher::ALL {
         for length in PACKET_LENGTHS {
-            compare_backends(cipher, length)?;
+            compare_implementations(cipher, length)?;
         }
     }
     Ok(())
 }
 
 /// Prints one line for each back-end that implements the cipher.
-fn compare_backends(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
+fn compare_implementations(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
     let mut samples = Vec::new();
-    for backend in Backend::usable() {
-        let key = Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [2; 4])?;
-        if key.backend() == backend {
+    for implementation in Implementation::usable() {
+        let key = Key::with(implementation, cipher, &[7; 32][..cipher.key_length()], [2; 4])?;
+        if key.implementation() == implementation {
             samples.push((key, Vec::new(), Vec::new()));
         }
     }
@@ -55,8 +55,9 @@ fn compare_backends(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>>
         }
     }
     for (key, seal, open) in samples {
-        let (backend, seal, open) = (key.backend(), median(seal), median(open));
-        println!("{cipher:<18} {backend:<8} {length:>6} {seal:>6} {open:>6}");
+        let (implementation, seal, open) =
+            (key.implementation().to_string(), median(seal), median(open));
+        println!("{cipher:<18} {implementation:<8} {length:>6} {seal:>6} {open:>6}");
     }
     Ok(())
 }

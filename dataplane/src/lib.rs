@@ -18,7 +18,7 @@
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | the arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
-//! | `aead/vaes.rs` | AES-GCM with VAES instructions | a key exists only if the processor has them |
+//! | `aead/gcm` | AES-GCM with AES-NI or VAES instructions | a key exists only if the processor has them |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |
 //! | `socket_activation.rs` | takes the descriptors of systemd's store, and borrows its other ones | each is either taken, once, or stays open |
 //! | `sigsys.rs` | the SIGSYS handler | it is async-signal-safe |

@@ -9,7 +9,7 @@ use std::path::Path;
 use ::keys::Identity;
 use base::descriptors::FdList;
 use config::ConfigFile;
-use dataplane::aead::Backend;
+use dataplane::aead::Implementation;
 use model::store::Store;
 use switch::Switch;
 use switch::plane::remove_strays;
@@ -72,9 +72,9 @@ impl Daemon {
             .for_each(|settings| settings.apply_to(&mut file.config.host));
         let config = &file.config;
         if config.host.requires_aws_lc {
-            Backend::choose_aws_lc();
+            Implementation::AwsLc.choose();
         }
-        tracing::info!(implementation = %Backend::chosen(), "ESP ciphers selected");
+        tracing::info!(implementation = %Implementation::chosen(), "ESP ciphers selected");
         let mut store = Store::open(&config.host.state)?;
         let mut stored = store.load()?;
         let plane = inherited.plane.map(|plane| (plane, files));

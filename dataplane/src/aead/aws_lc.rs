@@ -4,7 +4,7 @@ use aws_lc_rs::aead::{
     AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey,
 };
 
-use super::backend::AeadOperations;
+use super::implementation::AeadOperations;
 use super::{Cipher, ICV_LENGTH};
 
 /// The panic message for a failed encryption, which cannot happen: packets are far below GCM's 64 GiB limit.

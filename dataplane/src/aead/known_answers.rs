@@ -1,6 +1,6 @@
 //! Known-answer tests: one published ESP packet per cipher, which every back-end must reproduce.
 
-use super::{Backend, Cipher, Key};
+use super::{Cipher, Implementation, Key};
 
 /// A published test vector, in hexadecimal.
 pub(super) struct KnownAnswer {
@@ -62,12 +62,12 @@ pub(super) const VECTORS: [KnownAnswer; 3] = [
 
 impl KnownAnswer {
     /// Whether a back-end encrypts and decrypts the packet as published.
-    pub(super) fn passes(&self, backend: Backend) -> bool {
+    pub(super) fn passes(&self, implementation: Implementation) -> bool {
         let decoded = [self.key, self.aad, self.plaintext, self.ciphertext].map(decode_hex);
         let [Some(key), Some(aad), Some(plaintext), Some(ciphertext)] = decoded else {
             return false;
         };
-        let Ok(key) = Key::by(backend, self.cipher, &key, self.salt.to_be_bytes()) else {
+        let Ok(key) = Key::with(implementation, self.cipher, &key, self.salt.to_be_bytes()) else {
             return false;
         };
         let (iv, icv, mut text) =
@@ -91,7 +91,10 @@ mod tests {
         for packet in VECTORS {
             let wrong_icv = KnownAnswer { icv: 0, ..packet };
             let wrong_text = KnownAnswer { ciphertext: packet.plaintext, ..packet };
-            assert!(!wrong_icv.passes(Backend::AwsLc) && !wrong_text.passes(Backend::AwsLc));
+            assert!(
+                !wrong_icv.passes(Implementation::AwsLc)
+                    && !wrong_text.passes(Implementation::AwsLc)
+            );
         }
     }
 }

@@ -8,7 +8,7 @@
 //! change a key, allocate, lock or make a system call, except that AWS-LC allocates a thread's
 //! error queue at the first packet that fails authentication there.
 //!
-//! The back-ends are heddle's own AES-GCM for processors with VAES, and AWS-LC; [`Backend::chosen`]
+//! The implementations are heddle's own AES-GCM for x86-64, and AWS-LC; [`Implementation::chosen`]
 //! selects one for all keys. A packet that fails authentication is wiped.
 
 use std::fmt;
@@ -18,18 +18,19 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use backend::ExpandedKey;
+use implementation::ExpandedKey;
 
 #[doc(hidden)]
 pub use crate::released::aead::*;
 pub use backend::Backend;
+pub use implementation::Implementation;
 
 mod aws_lc;
 mod backend;
-
-mod known_answers;
 #[cfg(target_arch = "x86_64")]
-mod vaes;
+mod gcm;
+mod implementation;
+mod known_answers;
 
 /// Length of an integrity check value, in bytes: the longest that RFC 4106 has.
 pub const ICV_LENGTH: usize = 16;
@@ -113,18 +114,23 @@ pub struct Key {
 }
 
 impl Key {
-    /// Expands `key` with the [chosen](Backend::chosen) back-end. The caller must wipe `key`.
+    /// Expands `key` with the [chosen](Implementation::chosen) implementation. The caller must wipe `key`.
     ///
     /// # Errors
     /// [`BadKey`] if its length is not [`Cipher::key_length`].
     pub fn new(cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
-        Self::by(Backend::chosen(), cipher, key, salt)
+        Self::with(Implementation::chosen(), cipher, key, salt)
     }
 
-    /// Like [`new`](Self::new), with a given back-end. Falls back to AWS-LC if that is unavailable.
-    pub fn by(backend: Backend, cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
+    /// Like [`new`](Self::new), with a given implementation. Falls back to AWS-LC if that is unavailable.
+    pub fn with(
+        implementation: Implementation,
+        cipher: Cipher,
+        key: &[u8],
+        salt: [u8; 4],
+    ) -> Result<Self, BadKey> {
         let error = BadKey { cipher, found: key.len() };
-        let expanded_key = ExpandedKey::new(backend, cipher, key).ok_or(error)?;
+        let expanded_key = ExpandedKey::new(implementation, cipher, key).ok_or(error)?;
         Ok(Self { cipher, salt: salt.into(), expanded_key })
     }
 
@@ -133,9 +139,9 @@ impl Key {
         self.cipher
     }
 
-    /// The back-end that encrypts and decrypts with this key.
-    pub fn backend(&self) -> Backend {
-        self.expanded_key.backend()
+    /// The implementation that encrypts and decrypts with this key.
+    pub fn implementation(&self) -> Implementation {
+        self.expanded_key.implementation()
     }
 
     /// Encrypts `text` in place, and returns the ICV over it and `aad`.

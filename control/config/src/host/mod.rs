@@ -109,7 +109,7 @@ keys! {
     /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
     last_drop_is_policy: bool = BOOLEAN, default: false;
     /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../SECURITY.md#cryptography)
-    /// on processors with VAES, if it passes a self-test, and otherwise AWS-LC.
+    /// on processors with AES-NI and AVX, if it passes a self-test, and otherwise AWS-LC.
     crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
         restart: host.requires_aws_lc;
     /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,

@@ -15,7 +15,7 @@ pub(super) struct RoundKeys {
 }
 
 impl RoundKeys {
-    pub(super) const ZEROED: Self = Self { keys: [super::ZERO; _], rounds: 0 };
+    pub(super) const ZEROED: Self = Self { keys: [super::block::ZERO; _], rounds: 0 };
 
     /// Key expansion (FIPS 197, 5.2) on little-endian words. It works in place, so that no copy of
     /// the key remains.
@@ -48,10 +48,24 @@ impl RoundKeys {
     #[target_feature(enable = "aes")]
     pub(super) fn encrypt(&self, block: __m128i) -> __m128i {
         let mut block = _mm_xor_si128(block, self.keys[0]);
-        for key in &self.keys[1..self.rounds] {
+        let (later_keys, last_key) = self.keys_after_ninth();
+        for key in &self.keys[1..10] {
             block = _mm_aesenc_si128(block, *key);
         }
-        _mm_aesenclast_si128(block, self.keys[self.rounds])
+        for key in later_keys.into_iter().flatten() {
+            block = _mm_aesenc_si128(block, *key);
+        }
+        _mm_aesenclast_si128(block, *last_key)
+    }
+
+    /// The keys of the rounds that only AES-256 has, and that of the last round. With fixed counts, the compiler unrolls all rounds.
+    #[inline(always)]
+    pub(super) fn keys_after_ninth(&self) -> (Option<&[__m128i; 4]>, &__m128i) {
+        if self.rounds == 10 {
+            (None, &self.keys[10])
+        } else {
+            (self.keys[10..].first_chunk(), &self.keys[14])
+        }
     }
 }
 

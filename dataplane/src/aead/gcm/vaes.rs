@@ -1,4 +1,4 @@
-//! heddle's own AES-GCM, for processors with VAES and VPCLMULQDQ: two blocks per instruction.
+//! AES-GCM for processors with VAES and VPCLMULQDQ: two blocks per instruction.
 //!
 //! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four AES rounds), so it has
 //! to run continuously: each group of sixteen blocks is hashed while key stream is generated (when encrypting, that of
@@ -6,95 +6,42 @@
 //!
 //! There is no AVX-512 version, because not every test machine could run it. For 1,452 bytes on Zen 4, 512-bit vectors take 1.03 of this
 //! code's time on an otherwise idle core, and 0.72 when the host is busy. AVX-512's registers with 256-bit vectors take 0.90 to 0.96, and AWS-LC 1.3 to 1.8.
-//!
-//! The code is constant-time: no branch and no address depends on a secret, only on lengths.
-#![allow(unsafe_code)]
-
-mod aes;
-mod ghash;
 
 use std::arch::asm;
 use std::arch::x86_64::{
-    __m128i, __m256i, _mm_and_si128, _mm_set_epi64x, _mm_shuffle_epi8, _mm_xor_si128,
-    _mm256_add_epi32, _mm256_aesenc_epi128, _mm256_aesenclast_epi128, _mm256_broadcastsi128_si256,
-    _mm256_castsi256_si128, _mm256_extracti128_si256, _mm256_set_m128i, _mm256_shuffle_epi8,
-    _mm256_xor_si256,
+    __m128i, __m256i, _mm_shuffle_epi8, _mm_xor_si128, _mm256_add_epi32, _mm256_aesenc_epi128,
+    _mm256_aesenclast_epi128, _mm256_broadcastsi128_si256, _mm256_castsi256_si128,
+    _mm256_extracti128_si256, _mm256_set_m128i, _mm256_shuffle_epi8, _mm256_xor_si256,
 };
 use std::hint::black_box;
-use std::is_x86_feature_detected as has;
 
 use zerocopy::transmute;
 
-use super::backend::AeadOperations;
-use super::{Cipher, ICV_LENGTH, Nonce};
+use super::KeySchedule;
+use super::block::{
+    BLOCK_LEN, BYTE_SWAP, COUNTER_BYTE_SWAP, ZERO, first_counter, last_block, make_block,
+    xor_block, xor_partial_block,
+};
+use super::ghash::{self, HashKeyPowers, Sum, hash_aad};
+use crate::aead::{ICV_LENGTH, Nonce};
 use crate::cpu::prefetch_lines;
-use aes::RoundKeys;
-use ghash::{HashKeyPowers, Sum};
 
-const BLOCK_LEN: usize = 16;
 /// Two blocks, which one register holds.
 type BlockPair = [u8; 2 * BLOCK_LEN];
 /// The number of AES block pairs that are hashed per GHASH reduction.
 const PAIRS_PER_GROUP: usize = 8;
 type BlockGroup = [BlockPair; PAIRS_PER_GROUP];
 
-/// An expanded key, on the heap so that no copy stays behind when its owner moves.
-/// Prefetching it gains nothing, even with 2,000 SAs. On Zen 3 this module is faster than Intel's
-/// ipsec-mb for short packets and within 10 % of it for long ones, so packages do not link that
-/// library.
-pub(super) struct ExpandedKey(Box<KeySchedule>);
-
-#[repr(align(64))]
-struct KeySchedule {
-    aes: RoundKeys,
-    ghash: HashKeyPowers,
-}
-
-impl ExpandedKey {
-    /// `None` if the cipher is not AES-GCM, the key length is wrong, or the processor lacks an
-    /// instruction.
-    pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
-        if !is_gcm_key(cipher, key) || !is_supported() {
-            return None;
-        }
-        let mut schedule =
-            Box::new(KeySchedule { aes: RoundKeys::ZEROED, ghash: HashKeyPowers::ZEROED });
-        // SAFETY: the processor has these instructions.
-        unsafe { schedule.expand(key) };
-        Some(Self(schedule))
-    }
-}
-
-impl AeadOperations for ExpandedKey {
-    fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
-        // SAFETY: a key exists only if the processor has these instructions.
-        unsafe { self.0.crypt::<true>(nonce, aad, text) }
-    }
-
-    fn open(&self, nonce: Nonce, aad: &[u8], text: &mut [u8], icv: &[u8; ICV_LENGTH]) -> bool {
-        // SAFETY: as in `seal`.
-        is_same_icv(unsafe { self.0.crypt::<false>(nonce, aad, text) }, *icv)
-    }
-}
-
 impl KeySchedule {
-    #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn expand(&mut self, key: &[u8]) {
-        self.aes.expand(key);
-        self.ghash.precompute(_mm_shuffle_epi8(self.aes.encrypt(ZERO), BYTE_SWAP));
-    }
-
     /// Encrypts or decrypts in place, and returns the computed ICV (NIST SP 800-38D, 7).
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn crypt<const SEAL: bool>(
+    pub(super) fn crypt_vaes<const SEAL: bool>(
         &self,
         nonce: Nonce,
         aad: &[u8],
         text: &mut [u8],
     ) -> [u8; ICV_LENGTH] {
-        let nonce_words: [u32; 3] = transmute!(nonce);
-        let [a, b, c] = nonce_words.map(u64::from);
-        let counter0 = make_block(a | b << 32, c | 1 << 32);
+        let counter0 = first_counter(nonce);
         let tag_mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER_BYTE_SWAP));
         let mut counter =
             _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), INITIAL_COUNTER_DELTA);
@@ -235,56 +182,27 @@ impl KeySchedule {
             )*};
         }
         rounds!(0 1 2 3 4 5 6 7);
-        for round in PAIRS_PER_GROUP + 1..self.aes.rounds {
+        let (later_keys, last_key) = self.aes.keys_after_ninth();
+        for pair in &mut pairs {
+            *pair = _mm256_aesenc_epi128(*pair, round_key(9));
+        }
+        for key in later_keys.into_iter().flatten() {
             for pair in &mut pairs {
-                *pair = _mm256_aesenc_epi128(*pair, round_key(round));
+                *pair = _mm256_aesenc_epi128(*pair, _mm256_broadcastsi128_si256(*key));
             }
         }
         for pair in &mut pairs {
-            *pair = _mm256_aesenclast_epi128(*pair, round_key(self.aes.rounds));
+            *pair = _mm256_aesenclast_epi128(*pair, _mm256_broadcastsi128_si256(*last_key));
         }
         pairs
     }
-}
-
-/// Whether the processor has the required instructions and the kernel saves their registers.
-fn is_supported() -> bool {
-    has!("aes") && has!("pclmulqdq") && has!("avx2") && has!("vaes") && has!("vpclmulqdq")
-}
-
-fn is_gcm_key(cipher: Cipher, key: &[u8]) -> bool {
-    matches!(cipher, Cipher::Aes128Gcm | Cipher::Aes256Gcm) && key.len() == cipher.key_length()
-}
-
-/// Compares two ICVs in constant time, as 128-bit words.
-fn is_same_icv(a: [u8; ICV_LENGTH], b: [u8; ICV_LENGTH]) -> bool {
-    u128::from_ne_bytes(a) == u128::from_ne_bytes(b)
-}
-
-/// The GHASH of the AAD, without its last multiplication.
-#[inline]
-#[target_feature(enable = "vaes,vpclmulqdq")]
-fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
-    let mut hash = ZERO;
-    for (index, bytes) in aad.chunks(BLOCK_LEN).enumerate() {
-        if index > 0 {
-            hash = ghash::multiply(hash, hash_key);
-        }
-        // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
-        let aad_block = match bytes.split_first_chunk() {
-            Some((high, low)) => make_block(load_left_aligned(low), u64::from_be_bytes(*high)),
-            None => make_block(0, load_left_aligned(bytes)),
-        };
-        hash = _mm_xor_si128(hash, aad_block);
-    }
-    hash
 }
 
 /// A compiler barrier. Without it, one pair goes through all rounds before the next, and each
 /// instruction waits for the previous one.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn compiler_barrier(pair: &mut __m256i) {
+pub(super) fn compiler_barrier(pair: &mut __m256i) {
     // SAFETY: the assembly contains no instruction.
     unsafe { asm!("/* {} */", inout(ymm_reg) * pair, options(nomem, nostack, preserves_flags)) };
 }
@@ -307,96 +225,19 @@ fn xor_key_stream_tail<const SEAL: bool>(
     last_bytes: __m128i,
     key: __m256i,
 ) -> __m256i {
-    let (mut key, high_key) = (_mm256_castsi256_si128(key), _mm256_extracti128_si256::<1>(key));
-    let (full_block, tail) = tail.split_at_mut(tail.len() & BLOCK_LEN);
-    let low_block = full_block.first_chunk_mut().map(|full_block: &mut [u8; BLOCK_LEN]| {
-        let input = transmute!(*full_block);
-        let output = _mm_xor_si128(input, key);
-        *full_block = transmute!(output);
-        key = high_key;
-        if SEAL { output } else { input }
-    });
-    let input = _mm_shuffle_epi8(last_bytes, tail_shuffle(tail.len()));
-    let output = _mm_xor_si128(input, key);
-    write_tail(tail, transmute!(output));
-    let tail_block = if SEAL { _mm_and_si128(output, prefix_mask(tail.len())) } else { input };
-    match low_block {
-        Some(low_block) => _mm256_set_m128i(tail_block, low_block),
-        None => _mm256_set_m128i(ZERO, tail_block),
-    }
-}
-
-/// A shuffle that moves the last `length` bytes of a block to its start and zeroes the rest.
-#[inline(always)]
-fn tail_shuffle(length: usize) -> __m128i {
-    const SHUFFLE_INDICES: [[u8; BLOCK_LEN]; 2] =
-        [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK_LEN]];
-    straddling_block(&SHUFFLE_INDICES, length)
-}
-
-/// A mask of the first `length` bytes.
-#[inline(always)]
-fn prefix_mask(length: usize) -> __m128i {
-    straddling_block(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
-}
-
-/// Loads 16 bytes that straddle two blocks: the last `length` bytes of the first, followed by the start of the second.
-#[inline(always)]
-fn straddling_block(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
-    let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();
-    window.map_or(ZERO, |window: &[u8; BLOCK_LEN]| transmute!(*window))
-}
-
-/// Stores the first `target.len()` bytes of `bytes`, fewer than 16, using only fixed-size stores.
-#[inline(always)]
-fn write_tail(mut target: &mut [u8], mut bytes: u128) {
-    for length in [8, 4, 2, 1] {
-        if target.len() & length != 0 {
-            let (piece, rest) = target.split_at_mut(length);
-            piece.copy_from_slice(&bytes.to_le_bytes()[..length]);
-            (target, bytes) = (rest, bytes >> (8 * length));
+    let low_key = _mm256_castsi256_si128(key);
+    match tail.split_first_chunk_mut() {
+        Some((block, tail)) => {
+            let low = xor_block::<SEAL>(block, low_key);
+            let high_key = _mm256_extracti128_si256::<1>(key);
+            _mm256_set_m128i(xor_partial_block::<SEAL>(tail, last_bytes, high_key), low)
         }
+        None => _mm256_set_m128i(ZERO, xor_partial_block::<SEAL>(tail, last_bytes, low_key)),
     }
 }
 
-/// The last 16 bytes of the text, zero-padded in front if it is shorter.
-#[inline(always)]
-fn last_block(text: &[u8]) -> __m128i {
-    text.last_chunk().map_or_else(
-        || {
-            let mut padded = [0; BLOCK_LEN];
-            padded[BLOCK_LEN - text.len()..].copy_from_slice(text);
-            transmute!(padded)
-        },
-        |last: &[u8; BLOCK_LEN]| transmute!(*last),
-    )
-}
-
-/// Loads up to eight bytes into the high end of a big-endian word.
-#[inline(always)]
-fn load_left_aligned(bytes: &[u8]) -> u64 {
-    // The common case: the last 4 bytes of ESP's 12-byte AAD with extended sequence numbers.
-    if let Ok(bytes) = bytes.try_into() {
-        return u64::from(u32::from_be_bytes(bytes)) << 32;
-    }
-    let mut padded = [0; 8];
-    padded[..bytes.len()].copy_from_slice(bytes);
-    u64::from_be_bytes(padded)
-}
-
-#[inline]
-#[target_feature(enable = "vaes,vpclmulqdq")]
-fn make_block(low: u64, high: u64) -> __m128i {
-    _mm_set_epi64x(high.cast_signed(), low.cast_signed())
-}
-
-const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([ZERO; 2]);
-/// Shuffle masks that reverse the bytes of a block, or of the counter at its end.
-const BYTE_SWAP: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0]);
 const BYTE_SWAP_PAIR: __m256i = transmute!([BYTE_SWAP; 2]);
-const COUNTER_BYTE_SWAP: __m128i =
-    transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
 const COUNTER_BYTE_SWAP_PAIR: __m256i = transmute!([COUNTER_BYTE_SWAP; 2]);
 /// Added to two copies of the initial counter block, whose counter is 1, to give the counters 0 and 1.
 const INITIAL_COUNTER_DELTA: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);

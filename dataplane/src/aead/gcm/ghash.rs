@@ -14,6 +14,8 @@ use std::arch::x86_64::{
 use zerocopy::transmute;
 use zeroize::Zeroize;
 
+use super::block::{BLOCK_LEN, ZERO, compiler_barrier, load_left_aligned, make_block};
+
 /// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash and the length block.
 /// Enough powers for one reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
 pub(super) struct HashKeyPowers {
@@ -31,7 +33,7 @@ impl HashKeyPowers {
         Self { powers: [ZERO; Self::H1_INDEX + 1], karatsuba_keys: [ZERO; Self::H1_INDEX + 1] };
 
     /// Computes the powers of a byte-reversed hash key.
-    #[target_feature(enable = "vaes,vpclmulqdq")]
+    #[target_feature(enable = "pclmulqdq,avx")]
     pub(super) fn precompute(&mut self, hash_key: __m128i) {
         compute_powers(&mut self.powers, hash_key);
         for (sum, power) in self.karatsuba_keys.iter_mut().zip(&self.powers) {
@@ -78,7 +80,7 @@ impl Sum {
         self.high = _mm256_xor_si256(self.high, high);
         // The barriers keep the compiler from deferring the additions and spilling the products to the stack.
         for sum in [&mut self.low, &mut self.middle, &mut self.high] {
-            super::compiler_barrier(sum);
+            super::vaes::compiler_barrier(sum);
         }
     }
 
@@ -87,14 +89,65 @@ impl Sum {
     pub(super) fn reduce(self) -> __m128i {
         let xor_lanes =
             |sum| _mm_xor_si128(_mm256_castsi256_si128(sum), _mm256_extracti128_si256::<1>(sum));
-        let (low, middle, high) =
-            (xor_lanes(self.low), xor_lanes(self.middle), xor_lanes(self.high));
+        let Self { low, middle, high } = self;
+        BlockSum { low: xor_lanes(low), middle: xor_lanes(middle), high: xor_lanes(high) }.reduce()
+    }
+}
+
+/// Like [`Sum`], for single blocks.
+pub(super) struct BlockSum {
+    low: __m128i,
+    middle: __m128i,
+    high: __m128i,
+}
+
+impl BlockSum {
+    pub(super) const ZERO: Self = Self { low: ZERO, middle: ZERO, high: ZERO };
+
+    /// Adds the product of a block with the power at `index`.
+    #[inline]
+    #[target_feature(enable = "pclmulqdq,avx")]
+    pub(super) fn add(&mut self, block: __m128i, table: &HashKeyPowers, index: usize) {
+        let power = table.powers[index];
+        let xored_halves = _mm_xor_si128(block, _mm_shuffle_epi32::<SWAP_HALVES>(block));
+        let middle = _mm_clmulepi64_si128::<0x00>(xored_halves, table.karatsuba_keys[index]);
+        self.low = _mm_xor_si128(self.low, _mm_clmulepi64_si128::<0x00>(block, power));
+        self.middle = _mm_xor_si128(self.middle, middle);
+        self.high = _mm_xor_si128(self.high, _mm_clmulepi64_si128::<0x11>(block, power));
+        for sum in [&mut self.low, &mut self.middle, &mut self.high] {
+            compiler_barrier(sum);
+        }
+    }
+
+    #[inline]
+    #[target_feature(enable = "pclmulqdq,avx")]
+    pub(super) fn reduce(self) -> __m128i {
+        let Self { low, middle, high } = self;
         reduce(low, _mm_xor_si128(middle, _mm_xor_si128(low, high)), high)
     }
 }
 
+/// The GHASH of the AAD, without its last multiplication.
+#[inline]
+#[target_feature(enable = "pclmulqdq,avx")]
+pub(super) fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
+    let mut hash = ZERO;
+    for (index, bytes) in aad.chunks(BLOCK_LEN).enumerate() {
+        if index > 0 {
+            hash = multiply(hash, hash_key);
+        }
+        // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
+        let aad_block = match bytes.split_first_chunk() {
+            Some((high, low)) => make_block(load_left_aligned(low), u64::from_be_bytes(*high)),
+            None => make_block(0, load_left_aligned(bytes)),
+        };
+        hash = _mm_xor_si128(hash, aad_block);
+    }
+    hash
+}
+
 /// Writes the powers of a hash key whose bytes are in reverse order, the highest first.
-#[target_feature(enable = "vaes,vpclmulqdq")]
+#[target_feature(enable = "pclmulqdq,avx")]
 fn compute_powers(powers: &mut [__m128i], hash_key: __m128i) {
     let hash_key: u128 = transmute!(hash_key);
     let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
@@ -107,7 +160,7 @@ fn compute_powers(powers: &mut [__m128i], hash_key: __m128i) {
 }
 
 #[inline]
-#[target_feature(enable = "vaes,vpclmulqdq")]
+#[target_feature(enable = "pclmulqdq,avx")]
 pub(super) fn multiply(a: __m128i, b: __m128i) -> __m128i {
     let low = _mm_clmulepi64_si128::<0x00>(a, b);
     let high = _mm_clmulepi64_si128::<0x11>(a, b);
@@ -118,7 +171,7 @@ pub(super) fn multiply(a: __m128i, b: __m128i) -> __m128i {
 
 /// Reduces a product whose three parts are 64 bits apart.
 #[inline]
-#[target_feature(enable = "vaes,vpclmulqdq")]
+#[target_feature(enable = "pclmulqdq,avx")]
 fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
     let fold = |low: __m128i, next: __m128i| {
         let folded = _mm_clmulepi64_si128::<0x00>(low, POLYNOMIAL);
@@ -131,5 +184,4 @@ fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
 const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
 /// The shuffle that swaps 64-bit halves.
 const SWAP_HALVES: i32 = 0x4e;
-const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([0_u64; 4]);
