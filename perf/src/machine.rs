@@ -44,6 +44,18 @@ impl Worker {
     pub fn waited(&self) -> Duration {
         waited(self.pid, self.thread).unwrap_or_default()
     }
+
+    /// Waits for at most a second until the thread has ended, or a SIGSTOP has taken effect.
+    pub(crate) fn wait_until_stopped(&self) {
+        let Some(directory) = thread_directory(self.pid, self.thread) else { return };
+        let status = || fs::read_to_string(directory.join("status"));
+        for _ in 0..10_000 {
+            if !status().is_ok_and(|status| !status.contains("State:\tT")) {
+                return;
+            }
+            thread::sleep(Duration::from_micros(100));
+        }
+    }
 }
 
 /// The load average of the last minute (`/proc/loadavg`), or `None` where it can't be read.
@@ -54,15 +66,18 @@ pub fn load_average() -> Option<f64> {
 /// The time that a process's first thread named `thread` has spent runnable but not running, or
 /// `None` if it does not exist (`/proc/PID/task/TID/schedstat`, the kernel's sched-stats.rst).
 pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
+    let schedstat = fs::read_to_string(thread_directory(pid, thread)?.join("schedstat")).ok()?;
+    schedstat.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
+}
+
+fn thread_directory(pid: u32, thread: &str) -> Option<PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
     // Open vSwitch appends a core and an ID to the names of its polling threads, as in `pmd-c01/id:9`.
     let is_match = |name: &str| name == thread || name.contains("/id:") && name.starts_with(thread);
     let has_name = |path: &PathBuf| {
         fs::read_to_string(path.join("comm")).is_ok_and(|name| is_match(name.trim_end()))
     };
-    let path = threads.map(|entry| entry.path()).find(has_name)?;
-    let schedstat = fs::read_to_string(path.join("schedstat")).ok()?;
-    schedstat.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
+    threads.map(|entry| entry.path()).find(has_name)
 }
 
 #[cfg(test)]

@@ -53,6 +53,9 @@ pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
     if env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some() {
         return cni_main();
     }
+    if let Some(commit) = commit {
+        ::perf::document::Origin::set_commit(commit);
+    }
     exit_code(run(parse_arguments(commit)))
 }
 

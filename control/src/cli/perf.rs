@@ -13,6 +13,7 @@ use ::perf::pipeline::{self, Error, Instructions, Options};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use config::Config;
+use dataplane::aead::Implementation;
 use dataplane::ids::Mtu;
 use model::{Desired, Inventory, Link};
 use pipelines::tables::Tables;
@@ -77,8 +78,8 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, apps,
-    /// changes, vpp, pipeline. Default: all.
+    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
+    /// docker, pods, apps, changes, vpp, pipeline. Default: all.
     #[arg(value_parser = parse_table_name)]
     tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
@@ -89,12 +90,18 @@ pub(super) struct Compare {
     #[arg(long)]
     quick: bool,
     /// In the tables of TCP and in apps, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
-    /// 200 pairs give a confidence interval of about 2 % on each side. The table vpp takes N longer pairs.
+    /// 200 pairs give a confidence interval of about 2 % on each side. The tables packets and vpp take N longer rounds.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
-    /// In the table apps, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
+    /// In the tables packets, docker, apps and vpp, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
     rows: Vec<String>,
+    /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: the first that this processor supports.
+    #[arg(long, value_name = "NAME", value_parser = parse_crypto)]
+    crypto: Option<Implementation>,
+    /// In the table esp, report instructions. Only for a guest of `qemu -icount shift=0`, whose clock counts them.
+    #[arg(long)]
+    icount: bool,
     #[command(flatten)]
     output: Output,
 }
@@ -126,11 +133,18 @@ fn parse_table_name(name: &str) -> Result<String, String> {
     if is_known_table { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
 }
 
+fn parse_crypto(name: &str) -> Result<Implementation, String> {
+    Implementation::usable().find(|found| found.to_string() == name).ok_or_else(|| {
+        let names: Vec<_> = Implementation::usable().map(|found| found.to_string()).collect();
+        format!("this processor supports {}", names.join(", "))
+    })
+}
+
 fn parse_row_filter(text: &str) -> Result<String, String> {
-    if compare::app_rows().any(|row| row.contains(text)) {
+    if compare::row_names().any(|row| row.contains(text)) {
         return Ok(text.to_owned());
     }
-    let names: Vec<_> = compare::app_rows().collect();
+    let names: Vec<_> = compare::row_names().collect();
     Err(format!("expected a part of one of these names:\n  {}", names.join("\n  ")))
 }
 
@@ -225,11 +239,16 @@ pub(super) fn run_pipeline(arguments: Pipeline) -> Result<(), Failure> {
 
 pub(super) fn run_compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
-    let Compare { tables, binary, quick, pairs, rows, output } = arguments;
+    let Compare { tables, binary, quick, pairs, rows, crypto, icount, output } = arguments;
+    if let Some(implementation) = crypto {
+        implementation.choose();
+    }
     let options =
         compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
     let mut selection = compare::Selection::default();
-    (selection.pairs, selection.rows) = (pairs, rows);
+    selection.pairs = pairs;
+    selection.rows = rows;
+    selection.clock_counts_instructions = icount;
     let run = |options: &_, cancel: &_, document: &mut _| {
         compare::run_selection(options, selection, cancel, document)
     };

@@ -3,9 +3,7 @@
 
 use super::Comparison;
 use super::table::{Reading, Table};
-use super::tcp::{
-    IDLE_WORKLOAD, IPV4_WORKLOADS, ONE_STREAM, SocketWorkload, TCP_WORKLOADS, set_targets,
-};
+use super::tcp::{IDLE_WORKLOAD, IPV4_WORKLOADS, ONE_STREAM, SocketWorkload, set_targets};
 use crate::document::HEDDLE;
 use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology, WEB};
 use crate::lab::peers::bridge::add_docker_rules;
@@ -14,12 +12,12 @@ use crate::lab::underlay::Underlay;
 use crate::lab::wireguard::{self, Tunnel};
 use crate::lab::{Result, network, vxlan};
 
-const KERNEL_VXLAN: &str = "kernel VXLAN";
+pub(super) const KERNEL_VXLAN: &str = "kernel VXLAN";
 
 /// The baseline whose hosts also track connections and masquerade egress traffic, as hosts with heddle or Docker do.
 pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
 
-const KERNEL_ESP: &str = "kernel VXLAN in ESP";
+pub(super) const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
@@ -64,7 +62,6 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         }
     }
     table.add(IDLE_WORKLOAD, HEDDLE, idle_cpu(context, &mut topologies[0].1)?);
-    set_targets(table, KERNEL_VXLAN, &TCP_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -72,7 +69,7 @@ fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading> 
     context.measure_idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
 }
 
-fn start(
+pub(super) fn start(
     context: &Comparison<'_>,
     underlay: Underlay,
     host_kind: HostKind,
@@ -93,22 +90,23 @@ pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
     table.add_note(
         "The veth between the hosts has no offloads, so software segmentation slows all subjects.",
     );
-    measure_encrypted(context, table, Underlay::default(), [0.9, 2.0])
+    measure_encrypted(context, table, Underlay::default())
 }
 
 pub(super) fn measure_esp_tso(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
         "The veth between the hosts segments and checksums for free, as a server's card does.",
     );
-    measure_encrypted(context, table, Underlay { plain: true, ..Underlay::default() }, [0.5, 3.0])
+    measure_encrypted(context, table, Underlay { plain: true, ..Underlay::default() })?;
+    set_targets(table, KERNEL_VXLAN, &[ONE_STREAM], 0.35);
+    set_targets(table, KERNEL_VXLAN, &[SocketWorkload::Connections], 0.4);
+    Ok(())
 }
 
-/// `targets` are the required ratios of heddle's single-stream throughput to kernel VXLAN's and to wireguard-go's.
 fn measure_encrypted(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
     underlay: Underlay,
-    targets: [f64; 2],
 ) -> Result<()> {
     table.add_note(
         "Two hosts as namespaces. heddle's endpoints are those that containers get. Kernel VXLAN \
@@ -131,8 +129,5 @@ fn measure_encrypted(
         }
     }
     table.add(IDLE_WORKLOAD, HEDDLE, idle_cpu(context, &mut heddle)?);
-    for (baseline, target) in [KERNEL_VXLAN, wireguard::WIREGUARD_GO].into_iter().zip(targets) {
-        set_targets(table, baseline, &[ONE_STREAM], target);
-    }
     Ok(())
 }

@@ -4,6 +4,8 @@
 mod apps;
 mod changes;
 mod deadlines;
+mod docker;
+mod esp;
 mod flood;
 mod hosts;
 mod limits;
@@ -26,7 +28,6 @@ use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
 use crate::lab::{Cancel, Error, Result, cpu};
 use crate::pipeline::{self, measure};
-use crate::search::{Goal, Search};
 use crate::threads::join;
 use table::{Reading, Table};
 
@@ -57,14 +58,28 @@ pub struct Selection {
     /// The number of short, alternating measurements of heddle and its baseline in the TCP tables and in `apps`. If it is set, these tables
     /// compare only heddle's default configuration with their main baseline.
     pub pairs: Option<NonZeroUsize>,
-    /// Substrings that select [rows](app_rows) of the table `apps` by name; empty for all.
+    /// Substrings that select [rows](row_names) by name; empty for all.
     pub rows: Vec<String>,
+    /// Whether the machine is emulated with one nanosecond per instruction, so that the table `esp` reports instructions.
+    pub clock_counts_instructions: bool,
+}
+
+impl Selection {
+    fn includes(&self, row: &str) -> bool {
+        self.rows.is_empty() || self.rows.iter().any(|text| row.contains(text))
+    }
+}
+
+/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker` and `vpp`.
+pub fn row_names() -> impl Iterator<Item = String> {
+    let vpp_rows = vpp::WORKLOADS.map(str::to_owned);
+    packets::row_names().chain(app_rows()).chain(docker::row_names()).chain(vpp_rows)
 }
 
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
-const BENCHMARKS: [(&str, &str, Measure); 13] = [
+const BENCHMARKS: [(&str, &str, Measure); 15] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::measure_vip),
@@ -74,6 +89,8 @@ const BENCHMARKS: [(&str, &str, Measure); 13] = [
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
     ("encrypted", "TCP and UDP over an encrypted overlay", hosts::measure_esp),
     ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::measure_esp_tso),
+    ("esp", "an encrypted overlay beside the kernel's ESP", esp::measure),
+    ("docker", "containers beside Docker's own drivers", docker::measure),
     ("pods", "Kubernetes pods beside kube-proxy's rules", pods::measure),
     ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),
@@ -185,35 +202,13 @@ const IDLE_WINDOW: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug)]
 struct MeasurementBudget {
     repeats: usize,
-    /// The maximum number of attempts to measure one repeat without a thread being descheduled.
-    max_attempts: usize,
     /// The duration of one measurement.
     time: Duration,
-    size_count: usize,
-    /// For the throughput search: the initial trial duration, the final trial duration, and the total trial time per load.
-    trials: [Duration; 3],
-    /// The maximum gap between the bounds that a throughput search finds, relative to the upper bound.
-    width: f64,
 }
 
 impl MeasurementBudget {
-    const FULL: Self = Self {
-        repeats: 5,
-        max_attempts: 3,
-        time: Duration::from_millis(400),
-        size_count: 2,
-        trials: [Duration::from_millis(50), Duration::from_millis(200), Duration::from_millis(600)],
-        width: 0.02,
-    };
-
-    const QUICK: Self = Self {
-        repeats: 1,
-        max_attempts: 1,
-        time: Duration::from_millis(50),
-        size_count: 1,
-        trials: [Duration::from_millis(10), Duration::from_millis(20), Duration::from_millis(60)],
-        width: 0.1,
-    };
+    const FULL: Self = Self { repeats: 5, time: Duration::from_millis(400) };
+    const QUICK: Self = Self { repeats: 1, time: Duration::from_millis(50) };
 
     /// The options of the pipeline benchmark: cycles per packet, cost curves and scaling.
     fn pipeline_options(&self, core: usize) -> pipeline::Options {
@@ -222,19 +217,6 @@ impl MeasurementBudget {
             pipeline::Options { curves: true, scaling: true, ..defaults }
         } else {
             pipeline::Options { batches: vec![256], repeats: 3, ..defaults }
-        }
-    }
-
-    /// Configures the throughput search for the highest rates with no loss and with 0.5 % loss.
-    fn rate_search(&self) -> Search {
-        let [initial_trial, final_trial, duration_sum] = self.trials;
-        let with_budget =
-            |goal| Goal { width: self.width, initial_trial, final_trial, duration_sum, ..goal };
-        Search {
-            goals: [Goal::no_drop(), Goal::partial_drop()].map(with_budget).to_vec(),
-            min_load: 1e3,
-            max_load: 2e6,
-            budget: duration_sum * 40,
         }
     }
 }
@@ -275,11 +257,16 @@ impl<'a> Comparison<'a> {
     /// The indices of the systems under test, in measurement order. Every second repeat is reversed, so that a drift of the machine's speed
     /// favours no system.
     fn run_order(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
-        let repeats = self.selection.pairs.map_or(self.budget.repeats, NonZeroUsize::get);
-        (0..repeats).flat_map(move |repeat| {
+        (0..self.rounds(self.budget.repeats)).flat_map(move |repeat| {
             (0..subjects)
                 .map(move |index| if repeat % 2 == 0 { index } else { subjects - 1 - index })
         })
+    }
+
+    /// How often each system is measured.
+    fn rounds(&self, default: usize) -> usize {
+        let default = if self.options.quick { 1 } else { default };
+        self.selection.pairs.map_or(default, NonZeroUsize::get)
     }
 
     fn tcp_duration(&self) -> Duration {

@@ -26,10 +26,6 @@ impl Reading {
         let (point, cpu, conditions, disturbance) = (None, None, None, None);
         Self { quantity, point, unit, better, value, cpu, conditions, disturbance }
     }
-
-    pub(super) fn is_disturbed(&self) -> bool {
-        self.disturbance.is_some() || self.conditions.is_some_and(|run| !run.undisturbed())
-    }
 }
 
 pub(super) struct Table<'a> {

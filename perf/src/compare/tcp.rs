@@ -46,9 +46,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &Setup("Linux bridge, Docker's rules", bridge::with_docker_rules),
         &OpenVSwitch(Interface::System),
     ];
-    run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)?;
-    set_targets(table, LinuxBridge.name(), &TCP_WORKLOADS, 1.0);
-    Ok(())
+    run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)
 }
 
 pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
@@ -61,9 +59,7 @@ pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
     ];
-    run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &IPV4_WORKLOADS)?;
-    set_targets(table, VirtualIp::Nftables.name(), &TCP_WORKLOADS, 1.0);
-    Ok(())
+    run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &IPV4_WORKLOADS)
 }
 
 /// Measures traffic to a published port.
@@ -109,9 +105,7 @@ fn run_host_nat(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
-    run_interleaved(context, table, systems, NAT_BASELINE, &TCP_WORKLOADS)?;
-    set_targets(table, NAT_BASELINE, &TCP_WORKLOADS, 1.0);
-    Ok(())
+    run_interleaved(context, table, systems, NAT_BASELINE, &TCP_WORKLOADS)
 }
 
 pub(super) fn set_targets(
@@ -121,9 +115,7 @@ pub(super) fn set_targets(
     ratio: f64,
 ) {
     for workload in workloads {
-        let quantity =
-            if *workload == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
-        table.set_target(workload.name(), quantity, baseline, ratio);
+        table.set_target(workload.name(), workload.quantity(), baseline, ratio);
     }
 }
 
@@ -194,6 +186,15 @@ impl SocketWorkload {
         }
     }
 
+    /// The quantity of the workload's first reading.
+    pub(super) fn quantity(self) -> &'static str {
+        match self {
+            Self::Bulk { .. } => THROUGHPUT,
+            Self::Connections => CONNECTIONS,
+            Self::RoundTrips => "round trips, by the median time",
+        }
+    }
+
     pub(super) fn is_v6(self) -> bool {
         matches!(self, Self::Bulk { v6: true, .. })
     }
@@ -242,7 +243,9 @@ impl SocketWorkload {
                     ..Reading::new("round trip", "µs", Better::Lower, value)
                 };
                 let percentiles = [(50.0, rtts.p50_us), (99.0, rtts.p99_us), (99.9, rtts.p999_us)];
-                percentiles.map(rtt_reading).into()
+                let per_second = if rtts.p50_us > 0.0 { 1e6 / rtts.p50_us } else { 0.0 };
+                let rate = Reading::new(self.quantity(), "/s", Better::Higher, per_second);
+                [rate].into_iter().chain(percentiles.map(rtt_reading)).collect()
             }
         })
     }

@@ -1,13 +1,20 @@
 //! Records the machine and revision of a run, and decides whether a measurement was disturbed.
 
 use std::fmt;
-use std::process::Command;
+use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Conditions, MIN_CPU_SHARE, Origin};
 use crate::machine::Machine;
 
+static COMMIT: OnceLock<String> = OnceLock::new();
+
 impl Origin {
+    /// Names the commit that this program was built from, for all later reports.
+    pub fn set_commit(commit: &str) {
+        COMMIT.get_or_init(|| commit.to_owned());
+    }
+
     /// Describes this machine and the current time.
     pub fn current() -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -70,15 +77,10 @@ fn processor_name() -> String {
     name.map_or_else(|| "unknown".to_owned(), |(_, name)| name.trim().to_owned())
 }
 
-/// `HEDDLE_COMMIT` at build time, or else the Git revision of the current directory.
+/// `HEDDLE_COMMIT` at build time, or else the commit that the program has named.
 fn git_commit() -> String {
-    if let Some(commit) = option_env!("HEDDLE_COMMIT") {
-        return commit.to_owned();
-    }
-    let output = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
-    let text = output.ok().filter(|output| output.status.success());
-    let text = text.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    text.unwrap_or_else(|| "unknown".to_owned())
+    let commit = option_env!("HEDDLE_COMMIT").or(COMMIT.get().map(String::as_str));
+    commit.unwrap_or("unknown").to_owned()
 }
 
 #[cfg(test)]

@@ -7,9 +7,17 @@ use thiserror::Error;
 
 use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
 use super::memory::{self, MemoryWorker};
-use super::tester::{Plan, Run, Source, Tester};
+use super::pace::to_duration;
+use super::tester::{Amount, Plan, Run, Source, Tester};
 use crate::cancel::Cancel;
 use crate::pipeline;
+
+/// The frames of a backlog, which fit a ring of 1,024.
+const BACKLOG: u64 = 960;
+/// The arrivals between which a backlog is timed. They are whole batches apart, and the first batch warms the caches.
+const TIMED_FRAMES: [u64; 2] = [384, 896];
+/// If more frames arrive at once, the tester has not kept up with the switch.
+const MAX_LAG: u64 = 32;
 
 /// An error in setting up a [`Bench`].
 #[derive(Debug, Error)]
@@ -65,6 +73,29 @@ impl Bench {
         Run { missed: self.missed_frames() - missed_before, ..run }
     }
 
+    /// Counts all arriving frames without verifying them, for a switch that encapsulates or encrypts.
+    pub(crate) fn count_only(&mut self) {
+        self.tester.count_only();
+    }
+
+    /// Fills the queue of a switch that is paused.
+    pub(crate) fn send_backlog(&mut self, burst: u64) {
+        let timeout = std::mem::take(&mut self.tester.drain_timeout);
+        self.run(&Plan { rate: None, burst, amount: Amount::Frames(BACKLOG) }, &Cancel::new());
+        self.tester.drain_timeout = timeout;
+    }
+
+    /// The nanoseconds per frame in which the resumed switch forwards its backlog; `None` if the frames were not seen arriving.
+    pub(crate) fn time_backlog(&mut self) -> Option<f64> {
+        let [first, last] = TIMED_FRAMES.map(|count| self.tester.wait_for(count));
+        self.tester.wait_for(BACKLOG);
+        let ((first_count, start), (last_count, end)) = first.zip(last)?;
+        if first_count > TIMED_FRAMES[0] + MAX_LAG {
+            return None;
+        }
+        Some(to_duration(end.0 - start.0).as_nanos() as f64 / (last_count - first_count) as f64)
+    }
+
     fn missed_frames(&self) -> u64 {
         match &self.ports {
             BenchPorts::Devices(devices) => devices.missed(),
@@ -85,7 +116,7 @@ impl Bench {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::generator::{Amount, Order, Stream, StreamSpec};
+    use crate::generator::{Order, Stream, StreamSpec};
 
     #[test]
     fn in_memory_pipeline_forwards_all_generated_frames_intact() {

@@ -305,6 +305,19 @@ impl Tester {
         }
     }
 
+    pub(super) fn count_only(&mut self) {
+        self.sink = Sink::of_strangers();
+    }
+
+    /// Receives until `count` frames have arrived since the last run began, and none is waiting. Returns their number and the time;
+    /// `None` after the drain timeout.
+    pub(super) fn wait_for(&mut self, count: u64) -> Option<(u64, Instant)> {
+        self.drain(count);
+        while self.receive() >= BATCH_SIZE {}
+        let received = self.sink.arrivals().received;
+        (received >= count).then(|| (received, Instant::now()))
+    }
+
     /// Closes the ports, and returns the pool with their buffers.
     pub fn close(self) -> Pool {
         let Self { mut pool, ports, .. } = self;

@@ -133,6 +133,12 @@ pub struct Container {
 }
 
 impl Container {
+    /// A container whose network namespace another program has created.
+    pub(crate) fn open(name: &str, netns: &Path) -> Result<Self> {
+        let netns_name = netns.display().to_string();
+        Ok(Self { name: name.to_owned(), netns_name, netns: Netns::open(netns)? })
+    }
+
     /// The container's name within the lab.
     pub fn name(&self) -> &str {
         &self.name

@@ -40,19 +40,22 @@ impl Keys {
         let mut toml = String::new();
         for (direction, ends) in [("out", [host, peer]), ("in", [peer, host])] {
             for (spi, file) in self.of(ends) {
-                toml += &format!(
-                    "\n[[sa]]\npeer = \"{name}\"\ndirection = \"{direction}\"\nspi = {spi}\n\
-                     key_file = \"{}\"\n",
-                    file.display()
-                );
+                toml += &sa_toml(name, direction, spi, &file);
             }
         }
         toml
     }
 }
 
+pub(crate) fn sa_toml(peer: &str, direction: &str, spi: usize, key_file: &Path) -> String {
+    format!(
+        "\n[[sa]]\npeer = \"{peer}\"\ndirection = \"{direction}\"\nspi = {spi}\nkey_file = \"{}\"\n",
+        key_file.display()
+    )
+}
+
 /// Writes 16 bytes of key and 4 of salt in hex, readable only by the owner.
-fn write_random_key(path: &Path) -> io::Result<()> {
+pub(crate) fn write_random_key(path: &Path) -> io::Result<()> {
     let mut key = [0; 20];
     File::open("/dev/urandom")?.read_exact(&mut key)?;
     let hex: String = key.iter().map(|octet| format!("{octet:02x}")).collect();

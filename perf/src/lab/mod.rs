@@ -7,14 +7,17 @@
 //! heddle and its baselines behind one interface.
 
 pub mod bridge;
+pub(crate) mod cgroup;
 mod checks;
 pub(crate) mod cluster;
 pub mod cpu;
 pub(crate) mod daemon;
+pub(crate) mod engine;
 pub mod flannel;
 pub mod guests;
 pub mod host;
 pub mod keys;
+pub(crate) mod lan;
 pub mod machine;
 pub(crate) mod network;
 pub mod overlay;
@@ -37,6 +40,7 @@ pub(crate) mod systemd;
 pub mod traffic;
 pub mod tunnelled;
 pub mod underlay;
+pub(crate) mod vpp;
 pub mod vxlan;
 pub(crate) mod wireguard;
 

@@ -84,7 +84,13 @@ impl Ovs {
         self.plug(port, columns)
     }
 
-    fn vsctl(&self, arguments: &[&str]) -> Result<()> {
+    /// Sends a command, whose words are separated by spaces, to the running switch.
+    pub(crate) fn appctl(&self, command: &str) -> Result<()> {
+        let mut appctl = self.command("ovs-appctl", &["--target", &self.file_path("switch.ctl")]);
+        super::process::run(appctl.args(command.split(' ')))
+    }
+
+    pub(crate) fn vsctl(&self, arguments: &[&str]) -> Result<()> {
         let db_option = format!("--db={}", self.db_address());
         self.run("ovs-vsctl", &[&["--timeout=10", &db_option], arguments].concat())
     }

@@ -61,7 +61,7 @@ pub(crate) fn enable_esp(topology: &Topology) -> Result<()> {
         let (spi, direction) = (0x1001 + from, if host == from { "out" } else { "in" });
         let commands = format!(
             "xfrm state add {src_dst_args} proto esp spi {spi} reqid 1 mode transport aead rfc4106(gcm(aes)) {ESP_KEY} 128; \
-             xfrm policy add {src_dst_args} proto udp dport {port} dir {direction} tmpl {src_dst_args} proto esp reqid 1 mode transport"
+             xfrm policy add {src_dst_args} proto 17 dport {port} dir {direction} tmpl {src_dst_args} proto esp reqid 1 mode transport"
         );
         topology.host(host).run("ip", &commands)?;
     }

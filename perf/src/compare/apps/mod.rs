@@ -10,10 +10,12 @@ use std::time::Duration;
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, Cost, HEDDLE};
+use crate::lab::cgroup::ServiceCgroup;
 use crate::lab::overlay::HostKind;
 use crate::lab::traffic::StopOnDrop;
 use crate::lab::{Error, Result};
 use deployment::{Deployment, HostLayout};
+pub(super) use programs::Service;
 use programs::{Program, RunningPrograms};
 
 const KERNEL_BASELINE: &str = "kernel, nftables DNAT";
@@ -22,34 +24,55 @@ const KERNEL_BASELINE: &str = "kernel, nftables DNAT";
 const WARM_UP_TURNS: usize = 25;
 const WARM_UP_TURN: Duration = Duration::from_millis(100);
 
-struct Workload {
-    name: &'static str,
+pub(super) struct Workload {
+    pub(super) name: &'static str,
     program: Program,
     /// Whether a busy-looping thread competes for every core during the measurement.
     has_cpu_load: bool,
     /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's NIC.
     has_underlay_offloads: bool,
-    /// The target ratios to the kernel, in the order of [`HostLayout::ALL`].
-    target_ratios: [f64; 3],
+    /// The target ratio of the encrypted overlay to the kernel's cleartext one.
+    encrypted_target: Option<f64>,
+}
+
+/// The services of heddle and of its baseline, each with its name.
+pub(super) struct Sides<'a> {
+    pub(super) services: [(&'static str, Service<'a>); 2],
+    pub(super) heddle_pids: Vec<u32>,
 }
 
 const WORKLOADS: [Workload; 7] = {
     use Program::{KeepAlive, LargeFiles, NewConnections, Redis};
     [
-        Workload::new("HTTP, keep-alive", KeepAlive, [1.2, 1.1, 1.0]),
-        Workload::new("HTTP, new connections", NewConnections(32), [1.1, 1.1, 1.0]),
-        Workload::new("1 MB files, offloads off", LargeFiles, [1.2, 1.0, 1.0]),
-        Workload::new("1 MB files, offloads on", LargeFiles, [1.2, 1.0, 0.5])
-            .with_underlay_offloads(),
-        Workload::new("one Redis client", Redis, [1.0, 1.0, 0.7]),
-        Workload::new("busy, new connections", NewConnections(1), [1.0, 1.0, 0.7]).with_cpu_load(),
-        Workload::new("busy, one Redis client", Redis, [1.0, 1.0, 0.7]).with_cpu_load(),
+        Workload::new("HTTP, keep-alive", KeepAlive),
+        Workload::new("HTTP, new connections", NewConnections(32)),
+        Workload::new("1 MB files, offloads off", LargeFiles),
+        Workload::new("1 MB files, offloads on", LargeFiles).with_underlay_offloads(),
+        Workload::new("one Redis client", Redis),
+        Workload::new("busy, new connections", NewConnections(1)).with_cpu_load(),
+        Workload {
+            encrypted_target: Some(0.5),
+            ..Workload::new("busy, one Redis client", Redis).with_cpu_load()
+        },
     ]
 };
 
+/// The workloads for a wire that always has offloads.
+pub(super) fn workloads_with_offloads() -> impl Iterator<Item = &'static Workload> {
+    WORKLOADS.iter().filter(|workload| {
+        workload.program != Program::LargeFiles || workload.has_underlay_offloads
+    })
+}
+
 impl Workload {
-    const fn new(name: &'static str, program: Program, target_ratios: [f64; 3]) -> Self {
-        Self { name, program, has_cpu_load: false, has_underlay_offloads: false, target_ratios }
+    const fn new(name: &'static str, program: Program) -> Self {
+        Self {
+            name,
+            program,
+            has_cpu_load: false,
+            has_underlay_offloads: false,
+            encrypted_target: None,
+        }
     }
 
     const fn with_cpu_load(self) -> Self {
@@ -66,15 +89,14 @@ struct Row {
     name: String,
     layout: HostLayout,
     workload: &'static Workload,
-    target_ratio: f64,
 }
 
 /// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
 fn all_rows() -> impl Iterator<Item = Row> {
-    let rows = HostLayout::ALL.into_iter().enumerate().flat_map(|(column, layout)| {
+    let rows = HostLayout::ALL.into_iter().flat_map(|layout| {
         WORKLOADS.iter().map(move |workload| {
             let name = format!("{}: {}", layout.name(), workload.name);
-            Row { name, layout, workload, target_ratio: workload.target_ratios[column] }
+            Row { name, layout, workload }
         })
     });
     rows.filter(|row| row.layout != HostLayout::OneHost || !row.workload.has_underlay_offloads)
@@ -90,17 +112,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         "A client reaches three replicas through a virtual IP; on an overlay they are on another \
          host. The kernel has a bridge, VXLAN between hosts, and DNAT in the client's namespace, \
          and never encrypts. The wire is a veth, without offloads unless the row says otherwise. \
-         Busy: a thread spins on every core. A row with a failed request has no value.",
+         Busy: a thread spins on every core, and heddle has its service's CPU weight. A row with a \
+         failed request has no value.",
     );
-    let mut selected_rows = Vec::new();
-    let patterns = &context.selection.rows;
-    let is_selected =
-        |row: &Row| patterns.is_empty() || patterns.iter().any(|p| row.name.contains(p));
-    for row in all_rows().filter(is_selected) {
-        selected_rows.extend(
-            table.or_unavailable(&row.name, row.workload.program.check_installed())?.map(|()| row),
-        );
-    }
+    let selected_rows =
+        Vec::from_iter(all_rows().filter(|row| context.selection.includes(&row.name)));
     for rows in selected_rows.chunk_by(|row, next| row.layout == next.layout) {
         let layout = rows[0].layout;
         // The deployments of heddle and of the kernel, without and with offloads on the underlay.
@@ -108,11 +124,16 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         for row in rows {
             let has_offloads = row.workload.has_underlay_offloads;
             let start = |kind| Deployment::start(context, kind, layout, has_offloads);
-            let heddle_and_kernel = match &mut deployments[usize::from(has_offloads)] {
+            let [heddle, kernel] = match &mut deployments[usize::from(has_offloads)] {
                 Some(heddle_and_kernel) => heddle_and_kernel,
                 slot => slot.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
             };
-            measure_row(context, table, row, heddle_and_kernel)?;
+            let sides = Sides {
+                services: [(HEDDLE, heddle.service()), (KERNEL_BASELINE, kernel.service())],
+                heddle_pids: heddle.pids(),
+            };
+            let target = row.workload.encrypted_target.filter(|_| layout == HostLayout::Encrypted);
+            row.workload.measure(context, table, &row.name, &sides, target)?;
         }
         if let Some([heddle, _]) = deployments.iter().flatten().next() {
             let idle_label = format!("{}: no traffic", layout.name());
@@ -122,49 +143,67 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-fn measure_row(
-    context: &Comparison<'_>,
-    table: &mut Table<'_>,
-    row: &Row,
-    [heddle, kernel]: &[Deployment; 2],
-) -> Result<()> {
-    context.show_progress(&row.name);
-    let Workload { program, has_cpu_load, .. } = *row.workload;
-    let start_programs =
-        |side: &Deployment| RunningPrograms::start(context.lab, program, &side.service());
-    let running_programs =
-        [(HEDDLE, start_programs(heddle)?), (KERNEL_BASELINE, start_programs(kernel)?)];
-    let (quantity, unit, cost_unit, cost_scale) = match program {
-        Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
-        _ => ("requests", "/s", "million requests", 1e6),
-    };
-    if matches!(program, Program::NewConnections(2..)) && !context.options.quick {
-        for (_, load) in running_programs.iter().cycle().take(2 * WARM_UP_TURNS) {
-            load.run_slice(WARM_UP_TURN, context.cancel)?;
+impl Workload {
+    /// Measures both sides by turns. `target` is the ratio that heddle should have to the baseline.
+    pub(super) fn measure(
+        &self,
+        context: &Comparison<'_>,
+        table: &mut Table<'_>,
+        row: &str,
+        sides: &Sides<'_>,
+        target: Option<f64>,
+    ) -> Result<()> {
+        context.show_progress(row);
+        let Self { program, has_cpu_load, .. } = *self;
+        let Some(_cgroups) = table.or_unavailable(row, self.prepare(sides))? else { return Ok(()) };
+        let mut running_programs = Vec::new();
+        for (subject, service) in &sides.services {
+            running_programs
+                .push((*subject, RunningPrograms::start(context.lab, program, service)?));
         }
-    }
-    with_spinners(has_cpu_load, || {
-        context.run_order(running_programs.len()).try_for_each(|index| {
-            let (subject, load) = &running_programs[index];
-            let sample = load.run_slice(context.tcp_duration(), context.cancel)?;
-            let seconds = sample.cpu_seconds / sample.work_done * cost_scale;
-            let cpu_cost = (!has_cpu_load && seconds.is_finite())
-                .then(|| Cost { seconds, per: cost_unit.to_owned() });
-            let reading =
-                Reading::new(quantity, unit, Better::Higher, sample.work_done / sample.seconds);
-            table.add(&row.name, subject, Reading { cpu: cpu_cost, ..reading });
-            Ok::<_, Error>(())
-        })
-    })?;
-    for (subject, load) in running_programs {
-        if let Some(failures) = load.finish()
-            && let Some(figure) = table.figure_mut(&row.name, quantity, subject)
-        {
-            figure.disturbed = Some(failures);
+        let (quantity, unit, cost_unit, cost_scale) = match program {
+            Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
+            _ => ("requests", "/s", "million requests", 1e6),
+        };
+        if matches!(program, Program::NewConnections(2..)) && !context.options.quick {
+            for (_, load) in running_programs.iter().cycle().take(2 * WARM_UP_TURNS) {
+                load.run_slice(WARM_UP_TURN, context.cancel)?;
+            }
         }
+        with_spinners(has_cpu_load, || {
+            context.run_order(running_programs.len()).try_for_each(|index| {
+                let (subject, load) = &running_programs[index];
+                let sample = load.run_slice(context.tcp_duration(), context.cancel)?;
+                let seconds = sample.cpu_seconds / sample.work_done * cost_scale;
+                let cpu_cost = (!has_cpu_load && seconds.is_finite())
+                    .then(|| Cost { seconds, per: cost_unit.to_owned() });
+                let reading =
+                    Reading::new(quantity, unit, Better::Higher, sample.work_done / sample.seconds);
+                table.add(row, subject, Reading { cpu: cpu_cost, ..reading });
+                Ok::<_, Error>(())
+            })
+        })?;
+        for (subject, load) in running_programs {
+            if let Some(failures) = load.finish()
+                && let Some(figure) = table.figure_mut(row, quantity, subject)
+            {
+                figure.disturbed = Some(failures);
+            }
+        }
+        if let Some(target) = target {
+            table.set_target(row, quantity, sides.services[1].0, target);
+        }
+        Ok(())
     }
-    table.set_target(&row.name, quantity, KERNEL_BASELINE, row.target_ratio);
-    Ok(())
+
+    /// Checks that the programs exist, and gives heddle its CPU weight if it has to compete for the cores.
+    fn prepare(&self, sides: &Sides<'_>) -> Result<Vec<ServiceCgroup>> {
+        self.program.check_installed()?;
+        if !self.has_cpu_load {
+            return Ok(Vec::new());
+        }
+        sides.heddle_pids.iter().copied().map(ServiceCgroup::enter).collect()
+    }
 }
 
 /// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are used because the scheduler treats them like

@@ -43,10 +43,10 @@ pub(super) enum Program {
 }
 
 /// The client container, the virtual IP and the server replicas of a benchmarked service.
-pub(super) struct Service<'a> {
-    pub(super) client: &'a Container,
-    pub(super) address: IpAddr,
-    pub(super) replicas: Vec<(&'a Container, IpAddr)>,
+pub(crate) struct Service<'a> {
+    pub(crate) client: &'a Container,
+    pub(crate) address: IpAddr,
+    pub(crate) replicas: Vec<(&'a Container, IpAddr)>,
 }
 
 /// Running servers and their client, which is suspended between measurements. All are killed on drop.

@@ -10,7 +10,6 @@ mod footprint;
 mod generator;
 mod guests;
 mod host;
-mod lan;
 mod overlay;
 mod probe;
 mod requests;

@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use super::Results;
 use super::footprint::{self, Memory};
-use super::lan::{self, Lan};
 use super::rig::{Rig, in_netns, max_time};
 use crate::lab::cluster::Cluster;
+use crate::lab::lan::{self, Lan};
 use crate::lab::switch::Switch;
 use crate::lab::{Error, Result, cpu};
 use crate::threads::parallel_map;
@@ -41,7 +41,7 @@ type Endpoint = (UdpSocket, SocketAddr);
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()> {
     let host_count = if figures.is_quick { QUICK_HOST_COUNT } else { HOST_COUNT };
     let cluster =
-        Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, host_count)?.hosts, lan::DEVICE)?;
+        Cluster::start(&rig.lab, rig.heddle, Lan::build(&rig.lab, host_count)?.hosts, lan::DEVICE)?;
     let (mut scale, started) = (LargeCluster { rig, cluster, host_count }, Instant::now());
     scale.cluster.form(lan::host_address(0), MANAGER_COUNT, CONCURRENT_JOINS)?;
     let is_alive = |member: &Value| member["state"] == "alive";

@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::Results;
-use super::docker::{retry_command, start_machine};
-use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
 use super::rig::{Rig, max_time};
+use crate::lab::engine::{retry_command, start_with_heddle};
+use crate::lab::lan::{self, Lan};
 use crate::lab::machine::Machine;
 use crate::lab::{Error, Result};
 use crate::threads::parallel_map;
@@ -58,17 +58,20 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 
 impl<'a> Swarm<'a> {
     fn start(rig: &'a Rig<'a>) -> Result<Self> {
-        let lan = Lan::build(rig, NODE_COUNT + 1)?;
+        let lan = Lan::build(&rig.lab, NODE_COUNT + 1)?;
         let machines = parallel_map(&lan.hosts[..NODE_COUNT], |host| {
-            start_machine(rig, host, lan::host_address(NODE_COUNT))
+            start_with_heddle(&rig.lab, rig.heddle, host, lan::host_address(NODE_COUNT))
         })?;
         let swarm = Self { rig, machines, lan };
         let manager = &swarm.machines[0];
         manager.run("docker swarm init")?;
         for (node, machine) in swarm.machines.iter().enumerate().skip(1) {
             let role = if node == WORKER_INDEX { "worker" } else { "manager" };
-            let token =
-                retry_command(rig, manager, &format!("docker swarm join-token --quiet {role}"))?;
+            let token = retry_command(
+                &rig.lab,
+                manager,
+                &format!("docker swarm join-token --quiet {role}"),
+            )?;
             machine.run(&format!("docker swarm join --token {token} {}", lan::host_address(0)))?;
         }
         swarm.wait_for_members()?;
@@ -85,7 +88,7 @@ impl<'a> Swarm<'a> {
         thread::sleep(UPDATE_DELAY);
         let update_command =
             "timeout 10 docker service update --detach --no-resolve-image --force front";
-        retry_command(self.rig, &self.machines[survivors[0]], update_command)?;
+        retry_command(&self.rig.lab, &self.machines[survivors[0]], update_command)?;
         let tasks = parallel_map(&survivors, |node| self.next_ready_task(*node, failed_at))?;
         let tasks_by_node = tasks
             .iter()
@@ -141,7 +144,7 @@ impl<'a> Swarm<'a> {
         };
         Ok([
             index_of(leader_name)?,
-            index_of(retry_command(self.rig, &self.machines[0], leader_query)?)?,
+            index_of(retry_command(&self.rig.lab, &self.machines[0], leader_query)?)?,
         ])
     }
 

@@ -110,7 +110,7 @@ fn bridge_toml(testbed: &Testbed<'_>, kind: Kind) -> String {
 
 impl Instance {
     /// Starts heddle with `text` appended to the `[host]` table of its configuration. Does not wait for devices.
-    pub(super) fn spawn(
+    pub(crate) fn spawn(
         testbed: &Testbed<'_>,
         host: Container,
         cores: &[usize],

@@ -8,7 +8,7 @@ mod forwarder;
 mod heddle;
 pub(crate) mod host_nat;
 pub(crate) mod nat;
-mod ovs;
+pub(crate) mod ovs;
 pub(crate) mod parent;
 mod tester;
 
@@ -25,7 +25,7 @@ use crate::machine::Worker;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
-pub(crate) use heddle::Variant;
+pub(crate) use heddle::{Instance, Variant};
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
 pub use tester::AttachedTester;
@@ -123,13 +123,13 @@ impl<'a> Testbed<'a> {
         self.lab.wait_until_running(DEVICE, &self.containers)
     }
 
-    fn configure_device(&self, member: u8) -> Result<()> {
+    pub(crate) fn configure_device(&self, member: u8) -> Result<()> {
         let container = &self.containers[usize::from(member)];
         Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }
             .configure_device(MTU)
     }
 
-    fn create_host(&self) -> Result<Container> {
+    pub(crate) fn create_host(&self) -> Result<Container> {
         self.lab.container(&self.name)
     }
 }

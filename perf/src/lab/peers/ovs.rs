@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::{Connection, Subject, Testbed, Worker};
 use crate::lab::Result;
+use crate::lab::host::Container;
 use crate::lab::ovs::{Ovs, SCHEMA};
 use crate::lab::process::set_paused;
 
@@ -35,8 +36,7 @@ impl Subject for OpenVSwitch {
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>> {
         let host = testbed.create_host()?;
-        let pmd_mask = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
-        let ovs = Ovs::start(testbed.lab, &host, &[&pmd_mask])?;
+        let ovs = start_pinned(testbed, &host, self.0)?;
         for (member, container) in (0..).zip(&testbed.containers) {
             let port = format!("port{member}");
             let type_args: &[&str] = match self.0 {
@@ -47,9 +47,25 @@ impl Subject for OpenVSwitch {
             testbed.configure_device(member)?;
         }
         testbed.wait()?;
-        let thread_name = if self.0 == Interface::AfXdp { "pmd-c" } else { "ovs-vswitchd" };
-        Ok(Box::new(OvsConnection { ovs, thread_name }))
+        Ok(connection(ovs, self.0))
     }
+}
+
+/// Starts Open vSwitch with its polling thread on the testbed's core.
+pub(crate) fn start_pinned(
+    testbed: &Testbed<'_>,
+    host: &Container,
+    interface: Interface,
+) -> Result<Ovs> {
+    let pmd_mask = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
+    // AF_XDP has no TSO.
+    let tso = format!("other_config:userspace-tso-enable={}", interface == Interface::System);
+    Ovs::start(testbed.lab, host, &[&pmd_mask, &tso])
+}
+
+pub(crate) fn connection(ovs: Ovs, interface: Interface) -> Box<dyn Connection> {
+    let thread_name = if interface == Interface::AfXdp { "pmd-c" } else { "ovs-vswitchd" };
+    Box::new(OvsConnection { ovs, thread_name })
 }
 
 struct OvsConnection {

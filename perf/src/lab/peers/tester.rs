@@ -7,7 +7,7 @@ use crate::generator::{
     AddressRange, Bench, DeviceRef, SendBackend, Source, Stream, StreamSpec, Trials,
 };
 use crate::lab::network::DEVICE;
-use crate::lab::{Cancel, Error, Result};
+use crate::lab::{Cancel, Result};
 
 /// The number of UDP flows between the two containers. They differ only in their source ports.
 const FLOW_COUNT: u32 = 64;
@@ -22,11 +22,19 @@ pub struct AttachedTester {
 impl Testbed<'_> {
     /// Attaches a tester to the connected containers' devices, for frames of `size` bytes without FCS.
     pub fn wire(&self, size: u16, backend: SendBackend) -> Result<AttachedTester> {
+        self.attach_tester(self.udp_stream(size)?, backend)
+    }
+
+    pub(crate) fn attach_tester(
+        &self,
+        stream: Stream,
+        backend: SendBackend,
+    ) -> Result<AttachedTester> {
         let [sender, receiver] = self.containers.each_ref();
         let pins = Pins::open(MOUNT_POINT, sender.netns_name())?;
         let [from, to] = [sender, receiver]
             .map(|container| DeviceRef { netns: container.netns(), device: DEVICE });
-        let source = Source::Stream(Box::new(self.udp_stream(size)?));
+        let source = Source::Stream(Box::new(stream));
         let bench = Bench::between(&pins, (from, backend), Some(to), source)?;
         // Attaching the XDP program resets the link.
         self.wait()?;
@@ -35,11 +43,17 @@ impl Testbed<'_> {
 
     /// A UDP stream with the addresses of the first and the second container.
     pub(crate) fn udp_stream(&self, size: u16) -> Result<Stream> {
-        let range_of = |member: u8| {
-            let mac = self.containers[usize::from(member)].link(DEVICE)?.mac;
-            Ok::<_, Error>(AddressRange::one(mac, self.address(member, false)))
-        };
-        Ok(Stream::new(StreamSpec::udp(range_of(0)?, range_of(1)?, FLOW_COUNT, size), 1)?)
+        self.udp_stream_to(self.addresses_of(1)?, size)
+    }
+
+    /// A UDP stream from the first container.
+    pub(crate) fn udp_stream_to(&self, destination: AddressRange, size: u16) -> Result<Stream> {
+        Ok(Stream::new(StreamSpec::udp(self.addresses_of(0)?, destination, FLOW_COUNT, size), 1)?)
+    }
+
+    fn addresses_of(&self, member: u8) -> Result<AddressRange> {
+        let mac = self.containers[usize::from(member)].link(DEVICE)?.mac;
+        Ok(AddressRange::one(mac, self.address(member, false)))
     }
 }
 

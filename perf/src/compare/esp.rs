@@ -1,0 +1,62 @@
+//! heddle's encrypted overlay against VXLAN in the kernel's ESP, timed or by instructions.
+
+use super::Comparison;
+use super::hosts::{KERNEL_ESP, KERNEL_VXLAN, start};
+use super::table::{Reading, Table};
+use super::tcp::{ONE_STREAM, SocketWorkload};
+use crate::document::{Better, HEDDLE};
+use crate::lab::overlay::{Encryption, Family, HostKind};
+use crate::lab::peers::Variant;
+use crate::lab::underlay::Underlay;
+use crate::lab::{Result, vxlan};
+
+/// Each workload, with its cost and heddle's target for it when instructions are counted.
+const WORKLOADS: [(SocketWorkload, &str, Option<f64>); 3] = [
+    (ONE_STREAM, "instructions per byte", Some(8.0)),
+    (SocketWorkload::RoundTrips, "instructions per round trip", Some(94_000.0)),
+    (SocketWorkload::Connections, "instructions per connection", None),
+];
+
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
+    let underlay = Underlay { plain: true, ..Underlay::default() };
+    let start = |kind, encryption| start(context, underlay, kind, Variant::Default, encryption);
+    let kernel = start(HostKind::Kernel, None)?;
+    if let Err(error) = vxlan::enable_esp(&kernel) {
+        let hint =
+            "`tests/vm/count-esp` in heddle's source counts instructions on a kernel with ESP";
+        table.add_unavailable(KERNEL_ESP, format!("{error}; {hint}"));
+        return Ok(());
+    }
+    let systems = [
+        (HEDDLE, start(HostKind::Heddle, Some(Encryption::Agreed))?),
+        (KERNEL_ESP, kernel),
+        (KERNEL_VXLAN, start(HostKind::Kernel, None)?),
+    ];
+    table.add_note(
+        "The kernel uses AES-128-GCM in transport mode, as for Docker's encrypted overlays, and has \
+         no firewall. The wire is a veth with offloads.",
+    );
+    let is_counted = context.selection.clock_counts_instructions;
+    if is_counted {
+        table.add_note(
+            "Counted under emulation, not timed: both hosts and both programs share one CPU. \
+             Instructions omit cache misses and most of a system call's cost, which favours heddle.",
+        );
+    }
+    for (workload, cost, target) in WORKLOADS {
+        for index in context.run_order(systems.len()) {
+            let (subject, hosts) = &systems[index];
+            let mut reading = workload.run(&hosts.pair(0, 1, Family::V4), &[], context)?.remove(0);
+            if is_counted {
+                // One instruction takes a nanosecond, and a stream's rate is in Gbit/s.
+                let scale = if workload == ONE_STREAM { 8.0 } else { 1e9 };
+                reading = Reading::new(cost, "instructions", Better::Lower, scale / reading.value);
+            }
+            table.add(workload.name(), subject, reading);
+        }
+        if let Some(target) = target {
+            table.set_target(workload.name(), cost, HEDDLE, target);
+        }
+    }
+    Ok(())
+}
