@@ -5,6 +5,9 @@
 
 enum { RINGS = 32, RING_SLOTS = 65537, RING_BACKENDS = 256 };
 
+/* A bit of `user_flags`: see `pipelines/src/offload/mod.rs`. */
+enum { EPHEMERAL_CLIENTS = 64, FIRST_EPHEMERAL_PORT = 32768 };
+
 /* A Maglev table. */
 struct ring {
     u64 selectors[RING_BACKENDS];
@@ -137,6 +140,17 @@ INLINE u32 track(struct table *table, struct services *services, struct packet *
     return tracked;
 }
 
+/* Whether a packet may belong to a connection in the opposite direction, to a backend at what the flow takes for the client's port. */
+INLINE int may_be_reversed(const struct services *shared, const struct flow *flow, const struct packet *packet, u32 is_reply)
+{
+    u64 client_port = __builtin_bswap16(is_reply ? packet->ports >> 16 : packet->ports);
+    /* Branches would multiply the paths that the verifier follows through `track`. */
+    u64 is_backend = shared->backend_ports[mask_index(1024, client_port / 64)] >> client_port % 64;
+    u64 is_exempt = flow->user_flags / EPHEMERAL_CLIENTS & client_port / FIRST_EPHEMERAL_PORT;
+    u64 opens_reverse = is_reply & packet->tcp_flags / SYN & ~packet->tcp_flags / ACK;
+    return is_backend & (~is_exempt | opens_reverse) & 1;
+}
+
 /* The service flow of a TCP packet that has no other flow, or MISS. `unmarked` is its hash without ports and DSCP, and
  * `backlog` is null if there is no worker. Overwrites the packet's key. */
 INLINE u32 find_service_flow(struct table *table, struct packet *packet, const struct backlog *backlog, u64 unmarked, u64 now)
@@ -149,8 +163,7 @@ INLINE u32 find_service_flow(struct table *table, struct packet *packet, const s
         slot = find(table, &packet->key, mix(unmarked, packet->key.ports));
     }
     struct services *shared = slot == MISS ? 0 : single_entry(&services);
-    u64 client_port = __builtin_bswap16(is_reply ? packet->ports >> 16 : packet->ports);
-    if (!shared || shared->backend_ports[mask_index(1024, client_port / 64)] >> client_port % 64 & 1)
+    if (!shared || may_be_reversed(shared, flow_at(table, slot), packet, is_reply))
         return MISS;
     /* Without a daemon, nothing would end the wait. */
     if (backlog && now < shared->backlog_expiry_ns && is_waiting(backlog))

@@ -101,7 +101,12 @@ impl ServiceTable {
 
     /// Sends connections with this client port to the slow path, because a backend may be listening on that port.
     pub fn exclude_port(&self, port: u16) {
-        self.0.backend_ports[usize::from(port / 64)].fetch_or(1 << (port % 64), Relaxed);
+        let word = &self.0.backend_ports[usize::from(port / 64)];
+        let bit = 1 << (port % 64);
+        // Without a store, the tc programs keep the cache line.
+        if word.load(Relaxed) & bit == 0 {
+            word.fetch_or(bit, Relaxed);
+        }
     }
 
     /// Fills a Maglev table, which no flow may be using. `selectors` has each backend's [hash](super::Table::socket_hash), and `owners` has

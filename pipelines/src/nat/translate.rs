@@ -23,6 +23,7 @@ use crate::packet::fragment::Fragment;
 use crate::packet::headers::{has_bad_ipv4_header, header_mut, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
+use crate::tables::conntrack::tracked::are_reply_ports;
 use crate::tables::conntrack::{
     Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target, probe,
 };
@@ -408,6 +409,7 @@ fn track_direct<T: Trace>(
             entry.note(Event::of(flow.tcp_flags, true), state.tick);
             entry.connection
         }
+        None if is_reply_between_backends(from, &flow) => return Continue(()),
         None => {
             probe::refuse_new_entry()?;
             if !tables.admits(Neighbor { segment: from.segment, address: client.address }) {
@@ -435,6 +437,16 @@ fn track_direct<T: Trace>(
         apply_translation::<T>(state, &connection, flow, tuple, packet);
     }
     Continue(())
+}
+
+/// Whether a packet for a backend, which has no entry, is another backend's TCP reply. Its client's host tracks that connection.
+fn is_reply_between_backends(from: &Origin<'_>, flow: &Flow) -> bool {
+    let Ends { source, destination } = flow.tuple;
+    let sender = Listener { protocol: flow.protocol(), socket: source };
+    sender.protocol == protocol::TCP
+        && flow.tcp_flags & (tcp::SYN | tcp::ACK) != tcp::SYN
+        && are_reply_ports(source.port, destination.port)
+        && from.services.is_some_and(|services| services.has_backend(sender))
 }
 
 /// Rewrites a packet's addresses and ports, and saves the old headers so that an ICMP error can quote the original.

@@ -14,7 +14,7 @@ use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::{STALE_EVENTS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, STALE_EVENTS, TRACKED};
 use super::neighbors;
 use super::observed::is_selected;
 use super::probe::{Prober, classify_one};
@@ -34,9 +34,9 @@ pub struct Installer {
     lacks_decision: bool,
     /// Whether a reply flow was installed for a SYN since the last [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
-    /// The conntrack [tracking generation](crate::tables::conntrack::Table::tracking_generation) at the last revocation of port-wildcard
+    /// The conntrack [generation](crate::tables::conntrack::Table::revocation_generation) at the last revocation of port-wildcard
     /// flows.
-    tracking_generation: u64,
+    revocation_generation: u64,
     /// Whether this worker traces or captures packets.
     is_observing: bool,
 }
@@ -51,7 +51,7 @@ impl Installer {
             unsent_packets: Vec::with_capacity(BATCH),
             lacks_decision: false,
             has_bypassed_reply: false,
-            tracking_generation: 0,
+            revocation_generation: 0,
             is_observing: false,
         }
     }
@@ -232,8 +232,8 @@ impl Installer {
     /// packet is sent.
     #[inline(always)]
     pub(crate) fn revoke_if_newly_tracked(&mut self, state: &WorkerState) {
-        let generation = state.connections.tracking_generation();
-        if std::mem::replace(&mut self.tracking_generation, generation) != generation {
+        let generation = state.connections.revocation_generation();
+        if std::mem::replace(&mut self.revocation_generation, generation) != generation {
             self.revoke_wildcards(state);
         }
     }
@@ -241,9 +241,12 @@ impl Installer {
     #[cold]
     fn revoke_wildcards(&self, state: &WorkerState) {
         for entry in self.table.entries().filter(Entry::is_live) {
+            let has_ephemeral_clients = entry.notes().flags.load(Relaxed) & EPHEMERAL_CLIENTS != 0;
             let is_tracked = |socket: &SocketAddr| {
                 let (connections, address) = (&state.connections, socket.ip().into());
+                let is_server = has_ephemeral_clients && socket.port() != 0;
                 connections.has_return_path(address, state.tick)
+                    || is_server && connections.may_have_low_client_port(socket.port())
                     || !entry.is_service_flow() && connections.is_translated(address, state.tick)
             };
             let Decision { matched, result, .. } = entry.decision();

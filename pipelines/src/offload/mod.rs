@@ -47,4 +47,6 @@ mod flags {
     pub(super) const SWEPT_AS_RETIRED: u64 = 4;
     /// The flow's connection was already in conntrack when the flow was installed, so an upgrade need not rebuild it.
     pub(super) const TRACKED: u64 = 32;
+    /// The service flow matches ephemeral client ports even if backends have them. `dataplane/xdp/services.h` reads this flag.
+    pub(super) const EPHEMERAL_CLIENTS: u64 = 64;
 }

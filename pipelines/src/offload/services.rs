@@ -4,6 +4,9 @@
 //! A service flow generalises one connection to all client ports. That is correct if the client's port affects only the choice of backend
 //! and one NAT entry. A backend's connections on other ports need no entry, and get a stateless kind. Any table change that can affect a
 //! service flow revokes it.
+//!
+//! A client port that is also a backend's needs a worker, because the packet may belong to a connection in the other direction. Ephemeral
+//! ports are exempt for as long as no such connection was opened from the server's port.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -16,13 +19,14 @@ use dataplane::ids::SegmentId;
 use dataplane::wire::protocol::TCP;
 
 use super::devices::Devices;
-use super::flags::TRACKED;
+use super::flags::{EPHEMERAL_CLIENTS, TRACKED};
 use super::probe::Prober;
 use crate::context::state::WorkerState;
 use crate::nat::published::RELAY_MAC;
 use crate::packet::address::Socket;
 use crate::stateful::{self, AddressPair};
 use crate::tables::Tables;
+use crate::tables::conntrack::tracked::are_reply_ports;
 use crate::tables::conntrack::{Connection, IdleTimeout, Lookup, Target};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Balance, Listener, Service, Services};
@@ -57,6 +61,8 @@ struct Sample<'t> {
     services: &'t Services,
     /// Whether this host tracks the connection: its client is local, and its server is a service or a backend.
     is_tracked: bool,
+    /// The [flags](super::flags) of its service flows.
+    flags: u64,
 }
 
 impl ServiceFlows {
@@ -77,7 +83,7 @@ impl ServiceFlows {
         if samples.is_empty() || context.table.is_traced() {
             return;
         }
-        let generation = context.state.connections.tracking_generation();
+        let generation = context.state.connections.revocation_generation();
         let mut excluded_segments = HashSet::new();
         for (fields, count) in samples.into_values() {
             let Some(sample) = context.build_sample(fields, count) else { continue };
@@ -93,16 +99,18 @@ impl ServiceFlows {
         }
         // A worker may have added a return path meanwhile and missed the new flows when it revoked, so check the generation again.
         fence(SeqCst);
-        if context.state.connections.tracking_generation() != generation {
+        if context.state.connections.revocation_generation() != generation {
             context.table.retire_service_flows();
         }
     }
 
     fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
-        let Sample { request, reply, segment, services, is_tracked } = *sample;
+        let Sample { request, reply, segment, services, is_tracked, flags } = *sample;
         let flows = [without_client_port(request, 0), without_client_port(reply, 1)];
         if !is_tracked {
-            return flows.iter().try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless));
+            return flows
+                .iter()
+                .try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless, flags));
         }
         let ([client, service], [source, backend]) =
             (request.matched.sockets(), request.result.sockets());
@@ -140,8 +148,12 @@ impl ServiceFlows {
         // Install the reply direction first, so that it is ready for the first SYN-ACK.
         let selectors = [(backend, backends), (service, Backends::One(backend))];
         for (flow, (selector, backends)) in flows.iter().zip(selectors).rev() {
-            context.insert(flow, ServiceFlow::Tracked { selector, last_word: entry.mac_word() })?;
-            context.insert(flow, ServiceFlow::Lookup { segment, backends })?;
+            context.insert(
+                flow,
+                ServiceFlow::Tracked { selector, last_word: entry.mac_word() },
+                flags,
+            )?;
+            context.insert(flow, ServiceFlow::Lookup { segment, backends }, flags)?;
         }
         Some(())
     }
@@ -191,8 +203,12 @@ impl<'a> Context<'a> {
         let reply =
             self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;
         let is_tracked = is_for_service && fields.tunnel().is_none();
-        let sample = Sample { request, reply, segment, services, is_tracked };
         let [client, backend] = request.result.sockets();
+        let has_ephemeral_clients = is_for_service
+            && are_reply_ports(backend.port(), client.port())
+            && !self.state.connections.may_have_low_client_port(backend.port());
+        let flags = if has_ephemeral_clients { TRACKED | EPHEMERAL_CLIENTS } else { TRACKED };
+        let sample = Sample { request, reply, segment, services, is_tracked, flags };
         let ports =
             [devices.end(tables, &request.matched)?.0, devices.end(tables, &request.result)?.0];
         let addresses = [client, backend].map(|socket| socket.ip().into());
@@ -212,12 +228,12 @@ impl<'a> Context<'a> {
             && request.matched.has_ports()
             && reply.result.reversed() == request.matched.without_dscp()
             && !stateful::prevents_service_flows(self.state, tables, &pair)
-            && !self.is_backend_port(&sample, client.port())
+            && (has_ephemeral_clients || !self.is_backend_port(&sample, client.port()))
             && (is_for_service || !self.is_backend_port(&sample, backend.port()));
         is_eligible.then_some(sample)
     }
 
-    /// Whether `port` may be a backend's port. A client port with that number needs the slow path.
+    /// Whether `port` may be a backend's port.
     fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
         let port_filters =
             [sample.services.backend_ports(), self.state.connections.backend_ports()];
@@ -225,13 +241,13 @@ impl<'a> Context<'a> {
     }
 
     /// Installs a service flow unless it exists. `None` if there is no room.
-    fn insert(&self, decision: &Decision, kind: ServiceFlow) -> Option<()> {
+    fn insert(&self, decision: &Decision, kind: ServiceFlow, flags: u64) -> Option<()> {
         let from = self.devices.find(decision.matched.device)?.port;
         if self.table.has_service_flow(&decision.matched, kind) {
             return Some(());
         }
         let is_inserted = self.devices.has_free_slot(from)
-            && self.table.insert_service_flow(decision, kind, TRACKED);
+            && self.table.insert_service_flow(decision, kind, flags);
         is_inserted.then(|| self.devices.take_slot(from))
     }
 }

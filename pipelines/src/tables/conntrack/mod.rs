@@ -59,7 +59,7 @@ pub mod snat;
 mod state;
 #[cfg(all(test, not(loom)))]
 mod tests;
-mod tracked;
+pub(crate) mod tracked;
 mod used;
 mod witness;
 

@@ -10,9 +10,11 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use dataplane::time::Tick;
+use dataplane::wire::protocol::TCP;
 
 use super::hash::Kind;
 use super::return_path::Entry;
+use super::snat::FIRST_EPHEMERAL_PORT;
 use super::{Connection, Table, affinity};
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
@@ -22,6 +24,13 @@ const SLOT_BITS: u32 = 12;
 /// An address's expiry is rewritten at most once in this many seconds, instead of for every packet.
 const REFRESH_SECONDS: u32 = 60;
 
+/// Whether these are the usual ports of a server's reply: only the destination is ephemeral. In a swarm, every port of every task is a
+/// backend's, so the configuration does not tell a client's port from a server's.
+#[inline(always)]
+pub(crate) const fn are_reply_ports(source: u16, destination: u16) -> bool {
+    source < FIRST_EPHEMERAL_PORT && destination >= FIRST_EPHEMERAL_PORT
+}
+
 pub(super) struct TrackedAddresses {
     expiry_by_hash: Box<[AtomicU32; 1 << SLOT_BITS]>,
     /// The time at which the last return path between two local endpoints expires.
@@ -29,7 +38,10 @@ pub(super) struct TrackedAddresses {
     /// A counter that is incremented whenever an address is added to the filter.
     generation: AtomicU64,
     backend_ports: Box<PortFilter>,
-    /// Whether `backend_ports` includes the ports of inherited entries.
+    /// The client ports of TCP entries whose requests have [reply ports](are_reply_ports), and how many of those were added.
+    low_client_ports: Box<PortFilter>,
+    low_client_port_count: AtomicU64,
+    /// Whether the port filters include the ports of inherited entries.
     has_inherited_ports: AtomicBool,
 }
 
@@ -42,6 +54,8 @@ impl Default for TrackedAddresses {
             local_return_paths_until: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             backend_ports: Box::default(),
+            low_client_ports: Box::default(),
+            low_client_port_count: AtomicU64::new(0),
             has_inherited_ports: AtomicBool::new(false),
         }
     }
@@ -55,11 +69,21 @@ impl TrackedAddresses {
             >> (u64::BITS - SLOT_BITS)) as usize]
     }
 
-    /// Adds an entry's backend port to the port filter. Call it before the entry becomes visible to lookups.
+    /// Adds an entry's ports to the port filters. Call it before the entry becomes visible to lookups.
     #[inline(always)]
     pub(super) fn record_port(&self, kind: Kind, connection: &Connection) {
-        if kind == Kind::Dnat {
-            self.backend_ports.insert(connection.backend.port);
+        if kind != Kind::Dnat {
+            return;
+        }
+        self.backend_ports.insert(connection.backend.port);
+        for port in [connection.client.port, connection.source] {
+            if are_reply_ports(port, connection.backend.port)
+                && connection.protocol == TCP
+                && !self.low_client_ports.may_contain(port)
+            {
+                self.low_client_ports.insert(port);
+                self.low_client_port_count.fetch_add(1, Release);
+            }
         }
     }
 
@@ -125,6 +149,19 @@ impl Table {
     #[inline(always)]
     pub fn tracking_generation(&self) -> u64 {
         self.tracked_addresses.generation.load(Acquire)
+    }
+
+    /// A counter that grows whenever a new entry may make a port-wildcard flow wrong.
+    #[inline(always)]
+    pub(crate) fn revocation_generation(&self) -> u64 {
+        self.tracking_generation() + self.tracked_addresses.low_client_port_count.load(Acquire)
+    }
+
+    /// Whether a TCP connection may have been opened from this port to an ephemeral one, against [the usual direction](are_reply_ports).
+    pub(crate) fn may_have_low_client_port(&self, port: u16) -> bool {
+        let TrackedAddresses { low_client_ports, has_inherited_ports, .. } =
+            &self.tracked_addresses;
+        !has_inherited_ports.load(Acquire) || low_client_ports.may_contain(port)
     }
 
     /// A filter of the backend ports of all DNAT entries, live or ended. A packet from any other source port is not a backend's reply.

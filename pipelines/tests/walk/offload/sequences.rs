@@ -54,6 +54,18 @@ fn output_and_conntrack_are_identical_with_and_without_offload() {
 
 #[test]
 fn output_and_conntrack_are_identical_with_and_without_service_flows() {
+    compare_service_flows(|tables| set_backends(tables, &[(1, 1)]), |_| true);
+}
+
+#[test]
+fn service_flows_change_nothing_if_every_port_is_a_backend_port() {
+    let keeps_tasks = |step: &Step| {
+        !matches!(step, Step::Change(Change::Services { .. } | Change::Replicas { .. }))
+    };
+    compare_service_flows(|tables| super::services::set_tasks(tables, [1, 0]), keeps_tasks);
+}
+
+fn compare_service_flows(add_services: fn(&mut Tables), is_wanted: fn(&Step) -> bool) {
     // Table changes are rare here, since most disable service flows. Restarts are omitted, since they would reload the tc programs.
     let steps = prop_oneof![
         40 => any_step().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
@@ -64,8 +76,9 @@ fn output_and_conntrack_are_identical_with_and_without_service_flows() {
     ];
     // Omit connections 6 and 7, so that the client's second source port has no direct connection to clash with.
     let steps = steps
-        .prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6 | 7, .. }));
-    let service_bench = || bench(|tables| set_backends(tables, &[(1, 1)]));
+        .prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6 | 7, .. }))
+        .prop_filter("unwanted", is_wanted);
+    let service_bench = || bench(add_services);
     let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
     let SwitchPair { syn_hits, .. } = run_differential(offloaded, service_bench(), steps);
     assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::flows::Entry;
 use pipelines::tables::conntrack::{Inserted, Lookup, Target};
+use pipelines::tables::services::Listener;
 
 use super::SWEEP_INTERVAL;
 use super::harness::{Offloaded, shareable_table};
@@ -217,6 +218,49 @@ fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_i
     let service = Arc::new(Service::new(vec![backend], Settings::of(TCP)));
     offloaded.change(|tables| set_services(tables, [(listener, service)]));
     assert_eq!(offloaded.run_tc(0, &syn_from(50_003)), None);
+}
+
+/// Makes each endpoint the backend of all TCP ports of a virtual IP, as in a swarm. The first has [`VIP`]'s address.
+pub(super) fn set_tasks(tables: &mut Tables, endpoints: [u8; 2]) {
+    let services = endpoints.into_iter().zip([VIP.0, V4_GATEWAY.into()]).map(|(endpoint, vip)| {
+        let backend =
+            Backend { socket: socket(v4_sock(endpoint, 1)), station: mac(endpoint), weight: 1 };
+        let service = Service::new(vec![backend], Settings::of(TCP)).for_ports(&(1..=u16::MAX));
+        (Listener { protocol: TCP, socket: socket((vip, 1)) }, Arc::new(service))
+    });
+    set_services(tables, services);
+}
+
+#[test]
+fn connections_between_tasks_are_opened_in_the_kernel_if_the_client_port_is_ephemeral() {
+    let offloaded = with_service_flows(Bench::with(|tables| set_tasks(tables, [1, 0])));
+    let syn = offloaded.run_tc(0, &request(50_000, SYN)).unwrap();
+    assert!(offloaded.run_tc(1, &reply(&syn, SYN)).is_some());
+    assert_eq!(offloaded.run_tc(0, &request(4_001, SYN)), None);
+}
+
+#[test]
+fn replies_to_a_remote_task_need_no_entry_until_a_connection_is_opened_from_the_server_port() {
+    let bench = Bench::with(overlay_over_v4).and(|tables| set_tasks(tables, [70, 0]));
+    let mut offloaded = Offloaded::with_services(bench, 256);
+    let syn_from =
+        |port| segment([mac(70), mac(0)], [v4_sock(70, port), v4_sock(0, 8080)], Some(SYN), 0);
+    offloaded.bench.receive_from_peer(&syn_from(40_000));
+    offloaded.bench.send(0, &reply(&syn_from(40_000), SYN));
+    assert_eq!(offloaded.nat_table().iter(offloaded.bench.now().tick()).count(), 0);
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    let syn_ack = reply(&syn_from(50_000), SYN);
+    assert_eq!(offloaded.run_tc(0, &syn_ack).as_ref(), Some(&syn_ack));
+    let direct_ends = [v4_sock(0, 8080), v4_sock(70, 50_001)];
+    assert_eq!(offloaded.run_tc(0, &segment([mac(0), mac(70)], direct_ends, Some(SYN), 0)), None);
+
+    // Replies to this connection need NAT, and have the ports of requests to the server.
+    let ends = [v4_sock(0, 8080), (VIP.0, 50_002)];
+    assert!(!offloaded.send(0, &segment([mac(0), GATEWAY], ends, Some(SYN), 0)));
+    assert_eq!(offloaded.run_tc(0, &syn_ack), None);
+    offloaded.bench.receive_from_peer(&syn_from(40_001));
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    assert_eq!(offloaded.run_tc(0, &syn_ack), None);
 }
 
 /// A switch with service flows installed, by connecting the client to each backend once.
