@@ -325,7 +325,7 @@ impl<P: Pipeline> Engine<P> {
         self.verdicts = verdicts;
     }
 
-    /// Sends up to `count` consecutive packets with the same egress, as long as a local queue accepts them without software offloads.
+    /// Sends up to `count` consecutive packets with the same egress, as long as a local queue accepts them without segmentation.
     /// Returns the number of packets taken from `packets`.
     #[inline(never)]
     fn send_consecutive(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
@@ -342,8 +342,7 @@ impl<P: Pipeline> Engine<P> {
         let accepted_offloads =
             if tunnel.is_some() { OffloadSet::NO_OFFLOADS } else { queue.accepted_offloads };
         let run = &mut packets.remaining()[..count.min(BATCH - queue.tx_packets.len())];
-        let count =
-            run.iter().take_while(|packet| accepted_offloads.contains(packet.offload)).count();
+        let count = transmit::prepare_leading(run, accepted_offloads);
         let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
         if tunnel.is_some() {
             self.pipeline.complete(&mut run[..emitted.packets]);

@@ -17,18 +17,41 @@ const MAX_SEGMENTS: usize = 8192;
 /// GSO segments are sent in groups of this size, so that they are still in the L1 cache when they are encrypted.
 pub(super) const SEGMENTS_PER_SEND: usize = 8;
 
+/// The number of leading packets that a queue accepts, after their checksums are completed where it cannot.
+#[inline(always)]
+pub(super) fn prepare_leading(packets: &mut [Packet], accepted: super::OffloadSet) -> usize {
+    let count = packets.iter().take_while(|packet| accepted.contains(packet.offload)).count();
+    if count == packets.len() {
+        return count;
+    }
+    let rest = &mut packets[count..];
+    let is_refused = |packet: &mut Packet| {
+        !accepted.contains(packet.offload)
+            && (packet.offload.is_super() || !complete_checksum(packet))
+    };
+    count + rest.iter_mut().position(is_refused).unwrap_or(rest.len())
+}
+
+/// Returns false, and changes nothing, if the checksum's position is invalid.
+fn complete_checksum(packet: &mut Packet) -> bool {
+    let mut offload = packet.offload;
+    if checksum::complete(packet.data_mut(), &mut offload).is_err() {
+        return false;
+    }
+    packet.offload = offload;
+    true
+}
+
 impl<P: Pipeline> Engine<P> {
     /// Performs in software the offload that the egress port lacks: segments a GSO packet, or completes a checksum.
     pub(super) fn offload_in_software<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
         if packet.offload.is_super() {
             return self.segment::<T>(egress, packet);
         }
-        let mut offload = packet.offload;
-        if checksum::complete(packet.data_mut(), &mut offload).is_err() {
+        if !complete_checksum(&mut packet) {
             return self.drop_and_report::<T>(drops::BAD_OFFLOAD, packet);
         }
         // The checksum is now complete and the port accepts the packet, so this does not recurse.
-        packet.offload = offload;
         debug_assert!(packet.offload.checksum != Checksum::Partial);
         self.send::<T>(egress, packet);
     }

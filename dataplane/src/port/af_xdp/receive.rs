@@ -38,6 +38,7 @@ impl AfXdp {
     ) -> bool {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let rx_count = self.socket.rx.ready_slots(budget).min(budget);
+        let old_len = batch.len();
         for _ in 0..rx_count {
             let descriptor = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(descriptor, pool) else { continue };
@@ -49,10 +50,13 @@ impl AfXdp {
             {
                 self.reassemble(packet, has_more_buffers, pool, batch, counters);
             } else {
-                batch.push(self.detect_checksum(packet));
+                batch.push(packet);
             }
         }
         self.socket.rx.release();
+        if !self.socket.zero_copy {
+            detect_checksums(&mut batch[old_len..]);
+        }
         rx_count > 0
     }
 
@@ -135,21 +139,26 @@ impl AfXdp {
         pool.give(buffer.into_frame());
         match reassembly {
             reassembly if continues => self.reassembly = Some(reassembly),
-            Reassembly::Partial(packet) => batch.push(self.detect_checksum(packet)),
+            Reassembly::Partial(packet) => batch.push(packet),
             Reassembly::Lost(reason) => counters.count_rx_drops(reason, 1),
         }
     }
+}
 
-    #[inline(always)]
-    fn detect_checksum(&self, mut packet: Packet) -> Packet {
-        if self.socket.zero_copy {
-            return packet;
+/// Recognises the partial checksums of frames from this host's kernel. Another core has usually written the frames, and without a
+/// prefetch the first read of each takes longer than the whole pipeline.
+fn detect_checksums(packets: &mut [Packet]) {
+    const PREFETCH_DISTANCE: usize = 16;
+    packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch);
+    for index in 0..packets.len() {
+        if let Some(later) = packets.get(index + PREFETCH_DISTANCE) {
+            later.prefetch();
         }
+        let packet = &mut packets[index];
         packet.offload = partial::recognise(packet.data());
         if partial::complete_in_tunnel(packet.data_mut()) {
             packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
         }
-        packet
     }
 }
 
