@@ -57,6 +57,16 @@ impl Scheduling {
     }
 }
 
+/// Sets the calling thread's scheduling policy if it is `old`, and returns whether it did. The nice value is kept.
+#[cold]
+pub(crate) fn replace_policy(old: c_int, new: c_int) -> bool {
+    // SAFETY: all zeroes are valid for this plain C struct, which the kernel only reads during the call.
+    unsafe {
+        let parameters: sched_param = std::mem::zeroed();
+        libc::sched_getscheduler(0) == old && libc::sched_setscheduler(0, new, &parameters) == 0
+    }
+}
+
 /// Reads the time-stamp counter between fences, so that two reads bracket the code between them. It
 /// counts at [`tsc_frequency`]; on architectures other than x86-64 it counts nanoseconds.
 #[inline(always)]

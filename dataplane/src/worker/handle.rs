@@ -32,6 +32,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
         let worker_state = Worker {
+            preemption: super::Preemption::default(),
             id,
             engine: Engine::new(pipeline, pool, rings),
             policy,

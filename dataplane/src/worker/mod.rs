@@ -10,6 +10,7 @@
 mod handle;
 mod idle_time;
 mod polling;
+mod preemption;
 mod schedule;
 
 use std::io;
@@ -34,6 +35,7 @@ use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
 use idle_time::IdleTime;
 use polling::Polling;
+use preemption::Preemption;
 use schedule::Schedule;
 
 /// A worker's scheduling settings.
@@ -124,6 +126,7 @@ pub struct Worker<P> {
     engine: Engine<P>,
     policy: Policy,
     busy_poll: Polling,
+    preemption: Preemption,
     idle_time: IdleTime,
     poll: Poll,
     doorbell: Arc<Bell>,
@@ -182,9 +185,15 @@ impl<P: Pipeline> Worker<P> {
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.poll_once(now);
+            if !self.is_running || self.pause_state != PauseState::Running {
+                continue;
+            }
             was_drained = self.schedule.hot_ports.is_empty();
             self.busy_poll.extend_suspension(now, || self.idle_time.read());
-            if self.busy_poll.should_sleep(was_busy, now) {
+            // A worker that does not poll sleeps as soon as its ports are empty: the sleep checks them all.
+            let is_done =
+                was_drained && self.always_polled_ports.is_empty() && self.busy_poll.is_off(now);
+            if self.busy_poll.should_sleep(was_busy && !is_done, now) {
                 self.sleep(&mut events);
                 continue;
             }
@@ -268,14 +277,20 @@ impl<P: Pipeline> Worker<P> {
         let doorbell = Arc::clone(&self.doorbell);
         let sleep_guard = doorbell.prepare();
         // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
-        if !self.poll_once(started) {
+        if self.poll_once(started) {
+            // Work from other threads must not keep the ports from being checked.
+            let result = self.poll.poll(events, Some(Duration::ZERO));
+            self.mark_readable(events, result.is_ok());
+        } else {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
             // An interrupted wait (EINTR) is treated as a wait without events.
             let result = engine.pipeline().offline(|| poll.poll(events, timeout));
             self.mark_readable(events, result.is_ok());
-            self.counters.asleep_ns.add(self.now().since(started).0);
+            let ended = self.now();
+            self.counters.asleep_ns.add(ended.since(started).0);
+            self.preemption.adapt(started, ended);
         }
         drop(sleep_guard);
     }

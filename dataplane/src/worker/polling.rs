@@ -2,7 +2,9 @@
 //!
 //! Each sleep adds about 15 µs to a round trip, but long polling takes CPU time from containers. So a worker
 //! polls longer only during request/response traffic: when batches come from alternating ports with short
-//! pauses. It backs off when that does not pay.
+//! pauses. Where the response does not come in time, it backs off and does not poll at all, because the poll itself may be the cause:
+//! the receiver is often woken on the worker's core, and a yield does not reach it if it is in another cgroup, as every container is.
+//! Each direction backs off by itself, since a poll for a response from another host delays nothing.
 //!
 //! With alternating ports it also yields its core between polls, since the receiver may be waiting for it. A
 //! CPU-bound thread keeps a yielded core for a whole time slice, but is preempted by a worker that wakes up.
@@ -11,9 +13,9 @@
 //!
 //! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)), pinning and `SCHED_FIFO` do not speed up round trips. Nice -20 gains
 //! up to 40 % there, but only within one cgroup, so not for the packaged service, and it costs 20 % of the HTTP requests on 32 connections,
-//! whose batches get smaller. `SCHED_BATCH` gains 10 to 25 % on those, but halves the round trips. `SCHED_FIFO` could starve the host.
+//! whose batches get smaller. `SCHED_FIFO` could starve the host.
 //!
-//! Omitting all reads of empty queues and the last poll before a sleep saves only 4 % of a worker's time per round trip; io_uring is slower.
+//! io_uring is slower than reading until a queue is empty.
 //! A timed sleep of 100 to 250 µs, to collect larger batches, gains nothing for HTTP on 32 connections.
 
 use std::time::Duration;
@@ -26,7 +28,7 @@ const EXTENSION_FACTOR: u64 = 10;
 /// A gap between batches counts as request/response traffic if it is at most this many times the normal polling time. The value allows for
 /// the latency of a wake-up.
 const SHORT_PAUSE_FACTOR: u64 = 13;
-const MAX_BACKOFF: u32 = 1024;
+const MAX_BACKOFF: u32 = 512;
 
 /// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole time slice.
 const LONG_YIELD_NS: u64 = 500_000;
@@ -38,19 +40,33 @@ const LONG_YIELD_RECURRENCE_NS: u64 = 10_000_000;
 /// The host counts as saturated if the total idle time of its cores is less than the elapsed time divided by this number.
 const SATURATION_IDLE_DIVISOR: u64 = 8;
 
+/// How long the worker polls after a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Period {
+    Normal,
+    Extended,
+    Skipped,
+}
+
+#[derive(Clone, Copy, Default, Debug)]
+struct Backoff {
+    /// The number of extended periods to skip after one that received no packet. Each empty period doubles the number, and each
+    /// successful one reduces it by a quarter.
+    periods: u32,
+    periods_to_skip: u32,
+}
+
 #[derive(Debug)]
 pub(super) struct Polling {
     poll_time_ns: u64,
     /// Whether the last two batches came from different ports.
     ports_alternate: bool,
-    is_extended: bool,
+    period: Period,
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
     has_slept: bool,
-    /// The number of extended polling periods to skip after one that received no packet. Each empty period doubles the number, and each
-    /// successful one reduces it by a quarter.
-    backoff_periods: u32,
-    periods_to_skip: u32,
+    /// For the periods after the last batch's port, and after the other port.
+    backoffs: [Backoff; 2],
     /// The duration and the end time of the last suspension of busy polling, in nanoseconds.
     suspension_ns: u64,
     suspended_until: Nanos,
@@ -64,12 +80,11 @@ impl Polling {
         Self {
             poll_time_ns,
             ports_alternate: false,
-            is_extended: false,
+            period: Period::Normal,
             last_batch,
             idle_since: None,
             has_slept: false,
-            backoff_periods: 0,
-            periods_to_skip: 0,
+            backoffs: Default::default(),
             suspension_ns: 0,
             suspended_until: Nanos(0),
             idle_sample: None,
@@ -81,20 +96,36 @@ impl Polling {
         let gap_ns = now.since(last_time).0;
         let is_short_gap = gap_ns <= self.poll_time_ns.saturating_mul(SHORT_PAUSE_FACTOR);
         let has_slept = std::mem::take(&mut self.has_slept);
-        if self.is_extended && (has_slept || !is_short_gap) {
-            self.backoff_periods = (2 * self.backoff_periods + 1).min(MAX_BACKOFF);
-            self.periods_to_skip = self.backoff_periods;
-        } else if self.is_extended && gap_ns > self.poll_time_ns {
-            self.backoff_periods = self.backoff_periods * 3 / 4;
+        if self.period == Period::Extended {
+            let backoff = &mut self.backoffs[0];
+            if has_slept || !is_short_gap {
+                backoff.periods = (2 * backoff.periods + 1).min(MAX_BACKOFF);
+                backoff.periods_to_skip = backoff.periods;
+            } else if gap_ns > self.poll_time_ns {
+                backoff.periods = backoff.periods * 3 / 4;
+            }
         }
         self.ports_alternate = port != last_port;
-        let is_response = self.ports_alternate && is_short_gap;
-        self.is_extended = is_response && self.periods_to_skip == 0;
-        self.periods_to_skip = self.periods_to_skip.saturating_sub(is_response.into());
+        if self.ports_alternate {
+            self.backoffs.reverse();
+        }
+        let backoff = &mut self.backoffs[0];
+        self.period = if !self.ports_alternate || !is_short_gap {
+            Period::Normal
+        } else if backoff.periods_to_skip == 0 {
+            Period::Extended
+        } else {
+            backoff.periods_to_skip -= 1;
+            Period::Skipped
+        };
     }
 
-    pub(super) const fn expects_response(&self) -> bool {
-        self.is_extended
+    pub(super) fn expects_response(&self) -> bool {
+        self.period == Period::Extended
+    }
+
+    pub(super) fn is_off(&self, now: Nanos) -> bool {
+        self.period == Period::Skipped || now < self.suspended_until
     }
 
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
@@ -137,10 +168,13 @@ impl Polling {
     /// Records an iteration of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let idle_start = self.idle_since.unwrap_or(now);
-        let max_poll_ns =
-            self.poll_time_ns.saturating_mul(if self.is_extended { EXTENSION_FACTOR } else { 1 });
+        let max_poll_ns = self.poll_time_ns.saturating_mul(if self.expects_response() {
+            EXTENSION_FACTOR
+        } else {
+            1
+        });
         let should_sleep =
-            !was_busy && (now.since(idle_start).0 >= max_poll_ns || now < self.suspended_until);
+            !was_busy && (now.since(idle_start).0 >= max_poll_ns || self.is_off(now));
         self.idle_since = (!was_busy && !should_sleep).then_some(idle_start);
         self.has_slept |= should_sleep;
         should_sleep
@@ -184,8 +218,27 @@ mod tests {
         let mut polling = Polling::new(Duration::from_micros(20));
         let extended_polls =
             polling_times(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
-        assert!((1..20).contains(&extended_polls.count()));
+        assert!((1..30).contains(&extended_polls.count()), "fewer than 15 for each direction");
         assert_eq!(polling_times(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
+    }
+
+    #[test]
+    fn polling_ends_only_in_the_direction_in_which_it_delays_the_response() {
+        let mut polling = Polling::new(Duration::from_micros(20));
+        let mut time = 0;
+        let mut polled = [0; 2];
+        for port in [0, 1].into_iter().cycle().take(4000) {
+            polling.record_batch(PortId(port), micros(time));
+            polling.should_sleep(true, micros(time));
+            // The receiver of port 0's packets runs only once the worker sleeps. Both receivers take 30 µs.
+            let limit = if port == 0 { 1000 } else { 30 };
+            let slept_after =
+                (0..limit).find(|waited| polling.should_sleep(false, micros(time + waited)));
+            let waited = slept_after.unwrap_or(limit);
+            polled[usize::from(port)] += waited;
+            time += if port == 0 { waited + 30 } else { 30 };
+        }
+        assert_eq!(polled.map(|total| total / 2000), [1, 30]);
     }
 
     #[test]

@@ -140,6 +140,7 @@ impl Queue {
             );
         }
         let (mut room, mut bytes) = (budget, 0);
+        let mut has_read = false;
         while room > 0 && bytes < BATCH_BYTES {
             match self.next_packet(keeps_batches, pool) {
                 Some(Ok(packet)) => {
@@ -149,8 +150,11 @@ impl Queue {
                     batch.push(packet);
                 }
                 Some(Err(reason)) => counters.count_rx_drops(reason, 1),
+                None if has_read && self.buffers.was_short_read() => {
+                    return ReceiveStatus::Empty;
+                }
                 None => match self.read_messages(room, pool, counters) {
-                    Ok(()) => {}
+                    Ok(()) => has_read = true,
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
                     // The pool is empty, or the socket reported a pending error.
                     Err(_) => return ReceiveStatus::More,

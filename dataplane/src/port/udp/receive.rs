@@ -56,6 +56,7 @@ pub(super) struct ReceiveBuffers {
     split_offset: usize,
     /// Whether a message of the last read was delivered as one GRO batch, without splitting.
     delivered_whole_batch: bool,
+    was_short_read: bool,
 }
 
 /// The predicted size and number of the datagrams in the next GRO message.
@@ -78,6 +79,7 @@ impl ReceiveBuffers {
             split_count: 0,
             split_offset: 0,
             delivered_whole_batch: false,
+            was_short_read: false,
         }
     }
 
@@ -141,9 +143,16 @@ impl ReceiveBuffers {
         }
         self.read_count =
             system::receive(socket, &mut iovecs, self.prediction.count + 1, &mut self.metadata)?;
+        self.was_short_read = self.read_count < max_messages;
         self.request_limit =
-            if self.read_count == max_messages { 2 * max_messages } else { self.read_count + 1 };
+            if self.was_short_read { self.read_count + 1 } else { 2 * max_messages };
         Ok(self.read_count)
+    }
+
+    /// Whether the last read has emptied the socket. An error would also end a read early, but an unconnected socket without
+    /// `IP_RECVERR` gets none (`__udp4_lib_err`).
+    pub(super) const fn was_short_read(&self) -> bool {
+        self.was_short_read
     }
 
     #[cfg(test)]
