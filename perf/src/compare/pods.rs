@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::Comparison;
 use super::table::{Reading, Table};
-use super::tcp::{ONE_STREAM, SocketWorkload, THROUGHPUT};
+use super::tcp::{ONE_STREAM, SocketWorkload};
 use crate::document::{Better, HEDDLE};
 use crate::lab::cluster::Cluster;
 use crate::lab::flannel::{self, POD_RANGE};
@@ -67,7 +67,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 let readings = workload.run(&Pair { client, server, address }, &[], context)?;
                 readings.into_iter().for_each(|reading| table.add(&row_name, name, reading));
             }
-            table.set_target(&row_name, THROUGHPUT, KERNEL_BASELINE, MIN_SPEED_RATIO);
+            table.set_target(&row_name, workload.quantity(), KERNEL_BASELINE, MIN_SPEED_RATIO);
         }
     }
     for index in context.run_order(systems.len()) {

@@ -17,7 +17,7 @@ const BACKLOG: u64 = 960;
 /// The arrivals between which a backlog is timed. They are whole batches apart, and the first batch warms the caches.
 const TIMED_FRAMES: [u64; 2] = [384, 896];
 /// If more frames arrive at once, the tester has not kept up with the switch.
-const MAX_LAG: u64 = 32;
+const MAX_LAG: u64 = 64;
 
 /// An error in setting up a [`Bench`].
 #[derive(Debug, Error)]
@@ -78,6 +78,11 @@ impl Bench {
         self.tester.count_only();
     }
 
+    /// Counts frames as lost that arrive later than `delay` after a run. Otherwise a long queue would raise the rate of a short run.
+    pub(crate) fn set_max_delay(&mut self, delay: Option<Duration>) {
+        self.tester.max_delay = delay;
+    }
+
     /// Fills the queue of a switch that is paused.
     pub(crate) fn send_backlog(&mut self, burst: u64) {
         let timeout = std::mem::take(&mut self.tester.drain_timeout);
@@ -87,9 +92,9 @@ impl Bench {
 
     /// The nanoseconds per frame in which the resumed switch forwards its backlog; `None` if the frames were not seen arriving.
     pub(crate) fn time_backlog(&mut self) -> Option<f64> {
-        let [first, last] = TIMED_FRAMES.map(|count| self.tester.wait_for(count));
-        self.tester.wait_for(BACKLOG);
-        let ((first_count, start), (last_count, end)) = first.zip(last)?;
+        let (first_count, start) = self.tester.wait_for(TIMED_FRAMES[0])?;
+        let (last_count, end) = self.tester.wait_for(TIMED_FRAMES[1])?;
+        self.tester.wait_for(BACKLOG)?;
         if first_count > TIMED_FRAMES[0] + MAX_LAG {
             return None;
         }

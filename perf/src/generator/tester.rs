@@ -30,6 +30,9 @@ const INGRESS_PORT: PortId = PortId(0);
 /// for devices that buffer that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// How often the sink is read while a switch is timed. Each read takes the ring's cache lines from the switch's core.
+const POLL_INTERVAL: Duration = Duration::from_micros(30);
+
 /// The source of the frames to send.
 #[derive(Debug)]
 pub enum Source {
@@ -98,6 +101,8 @@ pub struct Tester {
     gso_segments: u64,
     counters: PortCounters,
     pub(super) drain_timeout: Duration,
+    /// Frames that arrive this long after a run's end count as lost.
+    pub(super) max_delay: Option<Duration>,
 }
 
 impl Source {
@@ -197,7 +202,17 @@ impl Tester {
         };
         let (batch, counters) = (Vec::with_capacity(BATCH_SIZE), PortCounters::default());
         let drain_timeout = DRAIN_TIMEOUT;
-        Self { pool, ports, source, sink, batch, gso_segments: 1, counters, drain_timeout }
+        Self {
+            pool,
+            ports,
+            source,
+            sink,
+            batch,
+            gso_segments: 1,
+            counters,
+            drain_timeout,
+            max_delay: None,
+        }
     }
 
     /// Sends and receives traffic as `plan` specifies. Frames that earlier runs left in the receive queues are discarded first.
@@ -235,8 +250,10 @@ impl Tester {
         }
         let seconds = to_duration(last.0 - start.0).as_secs_f64();
         let conditions = meter.stop(longest_gap);
+        let timely_arrivals = self.max_delay.map(|delay| self.receive_for(delay));
         self.drain(sent);
-        let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
+        let arrivals = timely_arrivals.unwrap_or(self.sink.arrivals());
+        let latencies = self.sink.latencies().clone();
         // A replayed capture can end before the planned number of frames; the remainder does not count as scheduled.
         let intended =
             if self.source.is_exhausted() { intended } else { intended.max(plan.frame_count()) };
@@ -289,6 +306,14 @@ impl Tester {
         received
     }
 
+    fn receive_for(&mut self, time: Duration) -> Arrivals {
+        let end = Instant::now().0 + to_cycles(time);
+        while Instant::now().0 < end {
+            self.receive();
+        }
+        self.sink.arrivals()
+    }
+
     /// Receives the frames still in flight, until all have arrived or the drain timeout passes.
     fn drain(&mut self, sent: u64) {
         let mut last_arrival = Instant::now();
@@ -310,12 +335,24 @@ impl Tester {
     }
 
     /// Receives until `count` frames have arrived since the last run began, and none is waiting. Returns their number and the time;
-    /// `None` after the drain timeout.
+    /// `None` if they do not arrive.
     pub(super) fn wait_for(&mut self, count: u64) -> Option<(u64, Instant)> {
-        self.drain(count);
-        while self.receive() >= BATCH_SIZE {}
-        let received = self.sink.arrivals().received;
-        (received >= count).then(|| (received, Instant::now()))
+        let deadline = Instant::now().0 + to_cycles(4 * self.drain_timeout);
+        loop {
+            while self.receive() >= BATCH_SIZE {}
+            let now = Instant::now();
+            let received = self.sink.arrivals().received;
+            if received >= count {
+                return Some((received, now));
+            }
+            if now.0 > deadline {
+                return None;
+            }
+            let next_poll = now.0 + to_cycles(POLL_INTERVAL);
+            while Instant::now().0 < next_poll {
+                std::hint::spin_loop();
+            }
+        }
     }
 
     /// Closes the ports, and returns the pool with their buffers.

@@ -100,7 +100,11 @@ fn compare_writes_a_report_with_all_available_baselines() {
     };
     let pps_subjects =
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
-    assert_eq!(subjects_in("small packets"), pps_subjects, "{report}");
+    let mut subjects = subjects_in("small packets");
+    subjects.retain(|subject| *subject != "VPP");
+    assert_eq!(subjects, [&pps_subjects[..], &["heddle, bridge"]].concat(), "{report}");
+    let mut missing = report.unavailable.iter().filter(|row| row.table.contains("small packets"));
+    assert!(missing.all(|row| row.subject.starts_with("VPP")), "{report}");
     let heddle_variants = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off"];
     let hosts = [&heddle_variants[..], &["kernel VXLAN", "kernel VXLAN, Docker's rules"]].concat();
     let has_netfilter = fs::exists("/proc/sys/net/bridge").unwrap();
@@ -118,6 +122,18 @@ fn compare_writes_a_report_with_all_available_baselines() {
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));
+}
+
+#[test]
+#[ignore = "starts four engines; the step docker-slow runs it"]
+fn every_workload_is_compared_with_dockers_own_drivers() {
+    let _lock = TestLock::acquire();
+    let report = perf_report(&["compare", "docker", "--quick", "--json"]);
+    // Three routes, ten workloads, two drivers.
+    assert_eq!(report.figures.len(), 3 * 10 * 2, "{report}");
+    for figure in &report.figures {
+        assert!(figure.disturbed.is_none() && figure.values[0] > 0.0, "{report}");
+    }
 }
 
 #[test]

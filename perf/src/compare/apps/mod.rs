@@ -112,7 +112,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         "A client reaches three replicas through a virtual IP; on an overlay they are on another \
          host. The kernel has a bridge, VXLAN between hosts, and DNAT in the client's namespace, \
          and never encrypts. The wire is a veth, without offloads unless the row says otherwise. \
-         Busy: a thread spins on every core, and heddle has its service's CPU weight. A row with a \
+         Busy: a thread spins on every core. heddle has its service's CPU weight. A row with a \
          failed request has no value.",
     );
     let selected_rows =
@@ -196,12 +196,9 @@ impl Workload {
         Ok(())
     }
 
-    /// Checks that the programs exist, and gives heddle its CPU weight if it has to compete for the cores.
+    /// Checks that the programs exist, and gives heddle its service's CPU weight.
     fn prepare(&self, sides: &Sides<'_>) -> Result<Vec<ServiceCgroup>> {
         self.program.check_installed()?;
-        if !self.has_cpu_load {
-            return Ok(Vec::new());
-        }
         sides.heddle_pids.iter().copied().map(ServiceCgroup::enter).collect()
     }
 }

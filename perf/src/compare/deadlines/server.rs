@@ -88,12 +88,6 @@ pub(super) fn fill_tables(rig: &Rig<'_>, hosts: &Topology) -> Result<()> {
 /// The median time of each of [`CHANGES`], including that of the command line.
 fn time_changes(rig: &Rig<'_>, hosts: &Topology) -> Result<Vec<Duration>> {
     let container = rig.lab.container(&format!("{}new", hosts.plan().name))?;
-    let create = format!(
-        "endpoint create new --network {} --kind veth --netns {} --address {}",
-        WEB.name,
-        container.netns_name(),
-        hosts.plan().addresses(CONTAINERS + 1)[0],
-    );
     let time_after = |pause, command: &str| {
         thread::sleep(pause);
         let started = Instant::now();
@@ -101,6 +95,13 @@ fn time_changes(rig: &Rig<'_>, hosts: &Topology) -> Result<Vec<Duration>> {
     };
     let mut rounds = Vec::new();
     for number in 0..ROUNDS {
+        // Two addresses alternate, so that only the third change takes one that was just freed.
+        let create = format!(
+            "endpoint create new --network {} --kind veth --netns {} --address {}",
+            WEB.name,
+            container.netns_name(),
+            hosts.plan().addresses(CONTAINERS + 1 + number % 2)[0],
+        );
         rounds.push([
             time_after(PAUSE, &create)?,
             time_after(PAUSE, "endpoint rm new")?,

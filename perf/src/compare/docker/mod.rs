@@ -2,15 +2,20 @@
 
 mod project;
 
+use std::time::Duration;
+
 use super::table::Table;
 use super::tcp::{IPV4_WORKLOADS, SocketWorkload};
 use super::{Comparison, apps};
 use crate::document::HEDDLE;
 use crate::lab::Result;
+use crate::lab::traffic::tcp::replicated_connections;
 use project::{Driver, Hosts, Route};
 
 const DOCKER: &str = "Docker's driver";
 const ROUTES: [Route; 3] = [Route::Bridge, Route::Published, Route::Overlay];
+/// heddle offloads a service's new connections only after thousands of them.
+const WARM_UP: Duration = Duration::from_secs(3);
 /// The target for round trips and new connections. That of all other rows is 1.
 const LATENCY_TARGET: f64 = 1.05;
 
@@ -68,6 +73,11 @@ fn measure_route(
             continue;
         }
         context.show_progress(&row);
+        if workload == SocketWorkload::Connections && !context.options.quick {
+            for (_, project) in &projects {
+                replicated_connections(&project.pair(), &[], WARM_UP, context.cancel)?;
+            }
+        }
         for index in context.run_order(projects.len()) {
             let (subject, project) = &projects[index];
             let reading = workload.run(&project.pair(), &[], context)?.remove(0);

@@ -8,7 +8,7 @@ use crate::lab::engine::{self, retry_command};
 use crate::lab::host::{Container, Lab};
 use crate::lab::lan::{self, Lan};
 use crate::lab::machine::Machine;
-use crate::lab::peers::nat::{self, dnat_rules};
+use crate::lab::peers::nat::dnat_rules;
 use crate::lab::traffic::Pair;
 use crate::lab::{Error, Result, write_file};
 use crate::threads::parallel_map;
@@ -24,7 +24,7 @@ services:
   server:
     image: web
     command: sleep 1d
-    ports: ["80:80", "6379:6379", "40000-40007:40000-40007", "40000-40007:40000-40007/udp"]
+    ports: ["80:80", "6379:6379", "5200:5200", "5200:5200/udp"]
 networks:
   default: { driver: "${DRIVER}" }
 "#;
@@ -102,7 +102,9 @@ impl Hosts {
             project.client = Container::open("outside", self.lan.hosts[OUTSIDE].netns().path())?;
             project.servers[0].1 = lan::host_address(0);
         }
-        nat::restrict_ports(&project.servers[0].0)?;
+        // The servers of the socket workloads bind any free port.
+        project.servers[0].0.set_sysctl("ipv4/ip_local_port_range", "5200 5200")?;
+        project.servers[0].0.set_sysctl("ipv4/ip_autobind_reuse", "1")?;
         Ok(project)
     }
 

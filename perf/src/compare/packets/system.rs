@@ -25,7 +25,9 @@ const LATENCY_LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 
 
 /// The length of a trial. It is short, because a virtual machine's speed changes within seconds.
 const TRIAL: Duration = Duration::from_millis(50);
-/// How long a trial waits for missing frames. Every queue drains in a fraction of it.
+/// The time after a trial in which frames still count. A packet socket's queue holds a whole trial.
+const MAX_DELAY: Duration = Duration::from_millis(2);
+/// The silence after which a queue is taken for empty.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(5);
 /// The queues that are drained per round.
 const DRAINS: usize = 5;
@@ -103,19 +105,21 @@ impl<'a> System<'a> {
         let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
         // A switch that was paused first runs its overdue timers.
         trials.run(None, TRIAL / 5);
+        trials.bench.set_max_delay(Some(MAX_DELAY));
         let run = trials.run(None, 2 * TRIAL);
-        table.add(row, self.name, rate_reading(FULL_LOAD, run.received_per_second()));
+        let full_rate = run.arrivals.received as f64 / (run.seconds + MAX_DELAY.as_secs_f64());
+        table.add(row, self.name, rate_reading(FULL_LOAD, full_rate));
         self.conditions.push(run.conditions);
         self.loss_ratios.push(run.lost() as f64 / run.intended.max(1) as f64);
         if detail >= Detail::LossFreeRates {
-            let [zero_loss, partial_loss] =
-                search_rates(context, &mut trials, run.received_per_second())?;
+            let [zero_loss, partial_loss] = search_rates(context, &mut trials, full_rate)?;
             table.add(row, self.name, rate_reading(ZERO_LOSS, zero_loss));
             table.add(row, self.name, rate_reading(PARTIAL_LOSS, partial_loss));
             if detail == Detail::Latency && zero_loss > 0.0 {
                 measure_latency(&mut trials, table, [row, self.name], zero_loss);
             }
         }
+        trials.bench.set_max_delay(None);
         if let Some(nanoseconds) = self.busy_time()? {
             table.add(row, self.name, Reading::new(BUSY_TIME, "ns", Better::Lower, nanoseconds));
         }
@@ -134,7 +138,8 @@ impl<'a> System<'a> {
             self.connection.rest(false)?;
             times.extend(self.tester.bench.time_backlog());
         }
-        Ok(Spread::of(times).map(|spread| spread.median))
+        // The switch's other threads resume too, and can only add time.
+        Ok(Spread::of(times).map(|spread| spread.low))
     }
 
     /// Marks the row's figures by the conditions of the median round, and releases the devices.
@@ -199,6 +204,7 @@ fn measure_latency(
             table.add(&format!("{row} at {load}"), subject, reading);
         }
     }
+    trials.bench.set_max_delay(None);
     let burst = trials.longest_burst() as f64;
     table.add(row, subject, Reading::new("longest burst", "frames", Better::Higher, burst));
 }
