@@ -80,11 +80,21 @@ impl Pool {
         range_size.saturating_sub((unusable_count + lease_count + remote_count) as u128)
     }
 
+    /// The last free address. Below the top block, blocks whose lowest address is in use are searched last: otherwise the time to allocate
+    /// thousands of addresses would be quadratic.
     pub(super) fn last_free(&self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
-        let mut addresses =
-            block_addresses((self.subnet.range.network(), self.subnet.range.broadcast()));
-        let address = addresses.rfind(|address| self.is_free(*address, in_use, now))?;
-        Some(self.with_prefix(address))
+        const BLOCK_LEN: u8 = 128;
+        let first = to_number(self.subnet.range.network());
+        let last = to_number(self.subnet.range.broadcast());
+        let is_free =
+            |number: &u128| self.is_free(from_number(*number, self.family()), in_use, now);
+        let blocks = (first..=last).rev().step_by(BLOCK_LEN.into());
+        let number = blocks
+            .map(|end| end.saturating_sub((BLOCK_LEN - 1).into()).max(first)..=end)
+            .filter(|block| *block.end() == last || is_free(block.start()))
+            .chain([first..=last])
+            .find_map(|mut block| block.rfind(is_free))?;
+        Some(self.with_prefix(from_number(number, self.family())))
     }
 
     /// Allocates the first free address of `blocks` at or after the cursor, wrapping around, and

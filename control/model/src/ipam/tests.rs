@@ -41,6 +41,19 @@ fn allocation_wraps_around_before_reusing_an_address() {
 }
 
 #[test]
+fn allocation_from_the_top_descends_and_finds_every_free_address() {
+    let subnet: IpNet = "10.0.8.0/22".parse().unwrap();
+    let mut ipam = ipam_with(json!({ "subnets": [subnet] }));
+    let allocate =
+        |ipam: &mut Ipam| Some(ipam.allocate_last_in("lan", subnet, "a", secs(100)).ok()?.0.addr());
+    let addresses = Vec::from_iter(std::iter::from_fn(|| allocate(&mut ipam)));
+    let all_but_gateway = Vec::from_iter(subnet.hosts().skip(1));
+    assert!(addresses.iter().rev().eq(&all_but_gateway));
+    ipam.release("lan", ip("10.0.9.67"), "a", secs(0)).unwrap();
+    assert_eq!(allocate(&mut ipam), Some(ip("10.0.9.67")));
+}
+
+#[test]
 fn free_count_equals_the_number_of_allocatable_addresses() {
     let subnets = ["10.0.9.0/28", "10.0.8.0/31", "fd00::/126"];
     for (range, left) in [(None, [12, 1, 2]), (Some("10.0.9.8/29"), [7, 1, 2])] {
