@@ -43,8 +43,9 @@ pub(crate) fn service_flows(guest: &Guest) {
     guest.host().run("ip netns add client");
     let heddle = Heddle::start(guest, CONFIGURATION);
     client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
-    for _ in 0..21 {
-        client.run(&format!("vm-agent exchange 10.0.9.200:{} 200 1", echo::PORT));
+    // More concurrent connections would overflow the server's listen queue of 128.
+    for _ in 0..42 {
+        client.run(&format!("vm-agent exchange 10.0.9.200:{} 100 1", echo::PORT));
     }
     for vip in ["10.0.9.200", "fd00:9::200"] {
         heddle.wait_for_offload(20, || client.check_tcp(vip.parse().unwrap(), echo::PORT));
