@@ -42,7 +42,7 @@ pub(super) enum Perf {
     /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
     /// Runs the same topology and traffic alternately through heddle and through each baseline
-    /// available on this machine, in temporary namespaces. Takes under 20 minutes, or under two
+    /// available on this machine, in temporary namespaces. Takes about half an hour, or five minutes
     /// with --quick.
     Compare(Compare),
     /// Measure rate limits: the TCP rate under a limit, and what a flooding container costs the others.
