@@ -50,7 +50,7 @@ enum Period {
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Backoff {
-    /// The number of extended periods to skip after one that received no packet. Each empty period doubles the number, and each
+    /// The number of extended periods to skip after one that received no packet. Each empty period triples the number, and each
     /// successful one reduces it by a quarter.
     periods: u32,
     periods_to_skip: u32,
@@ -99,7 +99,7 @@ impl Polling {
         if self.period == Period::Extended {
             let backoff = &mut self.backoffs[0];
             if has_slept || !is_short_gap {
-                backoff.periods = (2 * backoff.periods + 1).min(MAX_BACKOFF);
+                backoff.periods = (3 * backoff.periods + 1).min(MAX_BACKOFF);
                 backoff.periods_to_skip = backoff.periods;
             } else if gap_ns > self.poll_time_ns {
                 backoff.periods = backoff.periods * 3 / 4;
@@ -218,7 +218,7 @@ mod tests {
         let mut polling = Polling::new(Duration::from_micros(20));
         let extended_polls =
             polling_times(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
-        assert!((1..30).contains(&extended_polls.count()), "fewer than 15 for each direction");
+        assert!((1..20).contains(&extended_polls.count()));
         assert_eq!(polling_times(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
     }
 
@@ -238,7 +238,7 @@ mod tests {
             polled[usize::from(port)] += waited;
             time += if port == 0 { waited + 30 } else { 30 };
         }
-        assert_eq!(polled.map(|total| total / 2000), [1, 30]);
+        assert_eq!(polled.map(|total| total / 2000), [0, 30]);
     }
 
     #[test]
