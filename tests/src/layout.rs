@@ -56,7 +56,7 @@ impl Layout {
                 json!({ "name": name, "network": IDLE_NETWORK, "kind": "veth", "netns": netns });
             client.create("endpoints", &endpoint).unwrap();
         }
-        server::add_foreign_routes(lab, host, ROUTES).unwrap();
+        server::add_foreign_routes(host, ROUTES).unwrap();
         server::add_foreign_connections(host, CONNTRACK_ENTRIES).unwrap();
     }
 }

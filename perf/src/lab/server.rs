@@ -1,6 +1,5 @@
 //! The `server` layout of tests and benchmarks: many workers, a card with many queues, many containers, and large tables of other programs.
 
-use std::fmt::Write;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
@@ -13,7 +12,7 @@ use super::overlay::{Family, HostKind, Kind, Plan, Topology};
 use super::traffic::counters::segment_counts;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
 use super::underlay::{self, Underlay};
-use super::{Error, Result, process, write_file};
+use super::{Error, Result, process};
 
 /// The line of `[host]` for eight workers, which `workers = "auto"` gives from 16 CPUs on.
 pub const WORKERS_TOML: &str = "workers = [0, 1, 2, 3, 4, 5, 6, 7]\n";
@@ -27,16 +26,15 @@ pub const ROUTES: u32 = 400_000;
 pub const CONNTRACK_ENTRIES: u32 = 250_000;
 
 /// Adds routes for addresses in 100.64.0.0/10, as a routing daemon would: to the main table and to another one by turns.
-pub fn add_foreign_routes(lab: &Lab, host: &Container, count: u32) -> Result<()> {
-    let mut commands = String::new();
+pub fn add_foreign_routes(host: &Container, count: u32) -> Result<()> {
+    const LOOPBACK_INDEX: u32 = 1;
+    let mut netlink = host.netns().run(netdev::netlink::Netlink::open)??;
     for number in 0..count {
         let address = Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + number);
         let table = if number % 2 == 0 { 254 } else { 67 };
-        let _ = writeln!(commands, "route add {address} dev lo table {table} proto 186");
+        netlink.add_bgp_route((address.into(), 32), LOOPBACK_INDEX, table)?;
     }
-    let file = lab.directory().join("routes");
-    write_file(&file, &commands)?;
-    host.netns().run(|| process::run(Command::new("ip").arg("-batch").arg(&file)))?
+    Ok(())
 }
 
 /// Adds entries for UDP on the loopback device to the kernel's conntrack table. They last for an hour.

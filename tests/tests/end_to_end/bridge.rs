@@ -67,6 +67,8 @@ fn broadcast_and_multicast_stay_within_their_network() {
     let [v4, v6] =
         Family::BOTH.map(|family| testbed.netns("a").bind_udp((testbed.address("a", family), 0)));
     let index = testbed.link("a").unwrap().index;
+    // The kernel reports a group some milliseconds after the join.
+    super::multicast::wait_for_members(&testbed, GROUP_V4.into(), &["b", "c", "d"]);
     v4.set_broadcast(true).unwrap();
     v4.send_to(b"all", (Ipv4Addr::BROADCAST, PORT_V4)).unwrap();
     v4.send_to(b"net", ("10.200.1.255", PORT_V4)).unwrap();

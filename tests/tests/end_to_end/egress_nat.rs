@@ -81,7 +81,7 @@ fn connections_to_one_server_succeed_when_snat_ports_are_reused() {
 #[test]
 fn internal_networks_have_no_egress() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
-    let (mut testbed, _remote) = start(plan.port("d", ""));
+    let (testbed, _remote) = start(plan.port("d", ""));
     testbed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
     // Endpoints of an internal network have no default route. Even if they add one, the gateway must drop their outbound packets.
     for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE_IPS) {
@@ -91,7 +91,17 @@ fn internal_networks_have_no_egress() {
             .change_link(DEVICE, |link, index| link.add_default_route(gateway, index));
         assert!(testbed.netns("d").ping(ip(address), 1, 56).lost() > 0);
     }
-    // The egress device is removed with the last network.
+}
+
+#[test]
+fn the_egress_device_is_removed_with_the_last_network() {
+    let (mut testbed, _remote) = start(Plan::pair(""));
+    testbed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
+    // The `server` layout has further ones, which are not in the file.
+    for port in testbed.ports().iter().filter(|port| port.name.starts_with("idle-")) {
+        testbed.remove("endpoints", &port.name).unwrap();
+    }
+    _ = testbed.remove("networks", "idle");
     let has_egress_device = |testbed: &Testbed| testbed.host().link("heddle-out").is_some();
     assert!(has_egress_device(&testbed));
     testbed.reload(Plan::new());

@@ -35,7 +35,7 @@ fn names_that_are_not_utf_8_hide_nothing() {
 #[test]
 fn a_conflict_is_found_among_many_routes_and_ends_with_its_route() {
     let (mut testbed, _lan) = prepare();
-    add_foreign_routes(testbed.lab(), testbed.host(), 10_000).unwrap();
+    add_foreign_routes(testbed.host(), 10_000).unwrap();
     testbed.launch_and_wait();
     let host = testbed.host();
     let has_route = |subnet: &str| host.sh(&format!("ip route show {subnet}")).contains("br-hd-");

@@ -97,9 +97,15 @@ fn wait_for_snooping(client: &Client) {
     wait_until("the initial queries are over", || listeners(client, None).is_empty());
 }
 
-fn wait_for_members(client: &Client, group: IpAddr, ports: &[&str]) {
-    let expected: Vec<_> = ports.iter().map(|port| [json!(port), json!("member")]).collect();
-    wait_until(&format!("{ports:?} join {group}"), || listeners(client, Some(group)) == expected);
+pub(super) fn wait_for_members(client: &Client, group: IpAddr, ports: &[&str]) {
+    let by_port = |mut rows: Vec<[Value; 2]>| {
+        rows.sort_by_key(|[port, _]| port.to_string());
+        rows
+    };
+    let expected = by_port(ports.iter().map(|port| [json!(port), json!("member")]).collect());
+    wait_for_eq(&format!("the members of {group}"), &expected, || {
+        by_port(listeners(client, Some(group)))
+    });
 }
 
 fn member_at<'a>(testbed: &'a Testbed, port: &str, family: Family) -> Member<'a> {

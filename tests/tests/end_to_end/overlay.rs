@@ -47,6 +47,8 @@ fn enable_neighbour_suppression(testbed: &Testbed<Overlay>) {
     let run_on_peer = |command: &str| testbed.host(1).exec(command);
     run_on_peer(&format!("bridge link set dev {device} neigh_suppress on"));
     run_on_peer(&format!("bridge fdb replace {} dev {device} master static", plan.mac(0)));
+    // Once it has a querier, a snooping bridge sends solicitations to its router port despite that setting.
+    run_on_peer("ip link set br0 type bridge mcast_snooping 0");
     // The bridge holds IPv6 neighbours only if IPv6 is enabled on it. It gets no address.
     run_on_peer("ip link set br0 addrgenmode none");
     run_on_peer("sysctl -q net.ipv6.conf.br0.disable_ipv6=0");
@@ -65,8 +67,8 @@ fn assert_no_arp_or_nd_on_underlay(testbed: &Testbed<Overlay>) {
     let inner_frames: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
     assert!(inner_frames.len() >= 6, "{} frames were captured", inner_frames.len());
     for address in [0, 1].into_iter().flat_map(|member| testbed.plan().addresses(member)) {
-        let has_request = inner_frames.iter().any(|frame| frame.asks_for(address));
-        assert!(!has_request, "ARP or ND for {address} crosses the underlay");
+        let request = inner_frames.iter().find(|frame| frame.asks_for(address));
+        assert!(request.is_none(), "ARP or ND for {address} crosses the underlay: {request:02x?}");
     }
 }
 

@@ -92,6 +92,21 @@ impl Netlink {
         Ok(routes)
     }
 
+    /// Adds a route through a device as a BGP daemon would, for tests and benchmarks.
+    pub fn add_bgp_route(
+        &mut self,
+        destination: Prefix,
+        index: u32,
+        table: u8,
+    ) -> Result<(), Error> {
+        let mut route = route_message(destination, None, index);
+        route.header.table = table;
+        route.header.protocol = RouteProtocol::Bgp;
+        route.header.scope = RouteScope::Link;
+        let context = super::Context { operation: "add a route through", device: "a device" };
+        self.modify(context, NewRoute(route), NLM_F_CREATE | NLM_F_EXCL)
+    }
+
     fn filtered_routes(&mut self, filter: RouteFilter) -> Result<Vec<HostRoute>, Error> {
         let routes = self.dump_routes(filter)?;
         Ok(routes.iter().filter_map(to_host_route).map(|(route, _)| route).collect())

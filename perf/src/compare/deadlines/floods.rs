@@ -27,7 +27,7 @@ struct Series {
 
 pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()> {
     let hosts = start_host(rig, "floods", CONTAINERS, "", None)?;
-    fill_tables(rig, &hosts)?;
+    fill_tables(&hosts)?;
     let vip = hosts.plan().addresses(CONTAINERS + 1)[0];
     let ports = format!("--port {SERVICE_PORT} --port {SERVICE_PORT}/udp");
     let options =

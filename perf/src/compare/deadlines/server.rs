@@ -28,7 +28,7 @@ pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()
     // The empty host is first, because all namespaces share the buckets of the conntrack table.
     let on_empty = time_changes(rig, &start_host(rig, "empty", 1, WORKERS_TOML, None)?)?;
     let hosts = start_host(rig, "server", CONTAINERS, WORKERS_TOML, None)?;
-    fill_tables(rig, &hosts)?;
+    fill_tables(&hosts)?;
     let on_server = time_changes(rig, &hosts)?;
     for (((change, target), empty), server) in CHANGES.into_iter().zip(on_empty).zip(on_server) {
         results.add_time(change, server, None);
@@ -80,8 +80,8 @@ pub(super) fn start_host(
     Ok(hosts)
 }
 
-pub(super) fn fill_tables(rig: &Rig<'_>, hosts: &Topology) -> Result<()> {
-    server::add_foreign_routes(&rig.lab, hosts.host(0), ROUTES)?;
+pub(super) fn fill_tables(hosts: &Topology) -> Result<()> {
+    server::add_foreign_routes(hosts.host(0), ROUTES)?;
     server::add_foreign_connections(hosts.host(0), CONNTRACK_ENTRIES)
 }
 
