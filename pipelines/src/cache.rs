@@ -60,8 +60,9 @@ pub(crate) fn forward_cached(
     accepts: impl FnOnce(Egress) -> bool,
 ) -> Option<Egress> {
     let cache_key = Context::new(from.id, from.segment, None);
+    let bytes = packet.data().len() as u64;
     state.cache.as_ref()?.replay(cache_key, packet, |outcome| {
-        is_conntrack_unchanged(state, outcome) && accepts(outcome.egress)
+        accepts(outcome.egress) && confirm_hit(state, outcome, false, bytes)
     })
 }
 
@@ -109,7 +110,8 @@ pub(crate) fn check_egress(
     }
     Emitted::of(packets, |packet| {
         let cache_key = Context::new(packet.in_port, egress.segment, Some(egress.port));
-        let is_valid = |outcome: &Outcome| is_conntrack_unchanged(state, outcome);
+        let bytes = packet.data().len() as u64;
+        let is_valid = |outcome: &Outcome| confirm_hit(state, outcome, true, bytes);
         if state
             .cache
             .as_ref()
@@ -127,6 +129,19 @@ pub(crate) fn check_egress(
 #[inline(always)]
 fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
     state.connections.holds(outcome.nat_witness) && state.flows.holds(outcome.acl_witness)
+}
+
+/// Whether a cached decision still holds. If so, the packet's bytes are added to its ACL flow.
+#[inline(always)]
+fn confirm_hit(state: &WorkerState, outcome: &Outcome, is_received: bool, bytes: u64) -> bool {
+    if !is_conntrack_unchanged(state, outcome) {
+        return false;
+    }
+    let meter = outcome.acl_witness.meter();
+    if meter != Witness::NONE.meter() {
+        state.flows.add_bytes(meter, is_received, bytes);
+    }
+    true
 }
 
 /// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the slow path rewrites it.

@@ -92,7 +92,9 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
         )
     });
     let bridges = doctor::check_bridge_acls(daemon.switch().inventory.model());
-    ports.chain(underlay).chain(loops).chain(bridges).collect()
+    let gaps = daemon.switch().confinement_gaps().into_iter();
+    let gaps = gaps.map(|gap| Check::new("acl", gap.container).warn(gap.problem, gap.fix));
+    ports.chain(underlay).chain(loops).chain(bridges).chain(gaps).collect()
 }
 
 fn daemon_setup(daemon: &Daemon) -> Setup {

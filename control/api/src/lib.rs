@@ -8,7 +8,7 @@
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
 //! | `objects`, `swarm` | changes of objects, through the managers if they belong to the cluster; what the swarm watcher reports |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
-//! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
+//! | `trace`, `capture`, `explain`, `observe` | serve the tools of the `diagnostics` crate |
 //! | `records` | plugin data |
 //! | `doctor` | the setup and the path probes for `heddle doctor` |
 //! | [`show`] | the views of `heddle show`, as JSON and as tables |
@@ -32,6 +32,7 @@ mod doctor;
 mod explain;
 pub mod metrics;
 mod objects;
+mod observe;
 mod openapi;
 pub mod query;
 mod records;
@@ -92,6 +93,7 @@ pub struct Api {
     watcher_slots: Arc<Semaphore>,
     /// A semaphore that the running packet trace holds, so that only one runs at a time.
     trace_slot: Arc<Semaphore>,
+    observer_slots: Arc<Semaphore>,
     capture_state: Rc<Cell<capture::CaptureState>>,
     /// Lets only one of the expensive checks of `heddle doctor` (port conflicts, cluster health) run at a time.
     health_check_lock: Mutex<()>,
@@ -110,6 +112,7 @@ impl Api {
             viewer_slots: Semaphore::new(MAX_CLIENTS / 2),
             watcher_slots: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
             trace_slot: Arc::new(Semaphore::new(1)),
+            observer_slots: Arc::new(Semaphore::new(observe::MAX_OBSERVERS)),
             capture_state: Rc::default(),
             health_check_lock: Mutex::default(),
             swarm_problems: RefCell::default(),

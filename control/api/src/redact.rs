@@ -9,6 +9,8 @@ use crate::response::ApiResponse;
 
 /// Replaces a selector. It is a valid name, so that clients can still parse the response, and no label is encoded as it.
 const PLACEHOLDER: &str = "hidden._label";
+/// Replaces the labels in an access rule.
+const RULE_PLACEHOLDER: &str = "label:hidden=";
 
 /// Removes an endpoint's selectors from a response, and replaces selectors elsewhere, as in a service's backends or a message.
 pub(crate) fn response(mut response: ApiResponse) -> ApiResponse {
@@ -27,6 +29,10 @@ pub(crate) fn name(name: &str) -> &str {
 }
 
 fn text(text: &str) -> String {
+    let words = text.split(' ').map(|word| {
+        if word.starts_with("label:") && word.contains('=') { RULE_PLACEHOLDER } else { word }
+    });
+    let text = Vec::from_iter(words).join(" ");
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_.-".contains(c);
     let mut redacted = String::with_capacity(text.len());
     for piece in text.split_inclusive(is_separator) {

@@ -151,6 +151,19 @@ pub struct EndpointSpec<'a> {
     pub allocate: Option<bool>,
 }
 
+/// An endpoint after a change, and what has not taken effect.
+#[derive(Debug, Deserialize)]
+#[non_exhaustive]
+pub struct EndpointStatus {
+    /// Why its device is not open.
+    pub waiting: Option<String>,
+    /// Why its container is not confined as its rules ask.
+    pub unconfined: Option<String>,
+    /// The endpoint.
+    #[serde(flatten)]
+    pub endpoint: Endpoint,
+}
+
 /// A member of the cluster.
 #[derive(Debug, Deserialize)]
 pub struct ClusterMember {

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::objects::{
-    ClusterMember, ClusterRole, Endpoint, EndpointDetails, EndpointPatch, EndpointSpec, Keys,
-    Network, NetworkSummary, Port, Service, ServiceSpec,
+    ClusterMember, ClusterRole, Endpoint, EndpointDetails, EndpointPatch, EndpointSpec,
+    EndpointStatus, Keys, Network, NetworkSummary, Port, Service, ServiceSpec,
 };
 use crate::{AsyncClient, Error};
 
@@ -136,14 +136,32 @@ impl AsyncClient {
         &self,
         spec: &EndpointSpec<'_>,
     ) -> Result<Result<Endpoint, String>, Error> {
-        #[derive(Deserialize)]
-        struct Reply {
-            waiting: Option<String>,
-            #[serde(flatten)]
-            endpoint: Endpoint,
+        let status = self.create_endpoint_with(spec, &Keys::new()).await?;
+        Ok(status.waiting.map_or(Ok(status.endpoint), Err))
+    }
+
+    /// Creates an endpoint that has further keys of `[[port]]`.
+    pub async fn create_endpoint_with(
+        &self,
+        spec: &EndpointSpec<'_>,
+        keys: &Keys,
+    ) -> Result<EndpointStatus, Error> {
+        let mut body = json!(spec);
+        for (key, value) in keys {
+            body[key] = value.clone();
         }
-        let reply: Reply = self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await?;
-        Ok(reply.waiting.map_or(Ok(reply.endpoint), Err))
+        self.request(Method::POST, "/v1/endpoints", Some(body)).await
+    }
+
+    /// Like [`Self::set_endpoint_netns`], and can set `cluster_dns`.
+    pub async fn join_endpoint(
+        &self,
+        name: &str,
+        netns: &str,
+        has_cluster_dns: bool,
+    ) -> Result<EndpointStatus, Error> {
+        let patch = json!({ "netns": netns, "cluster_dns": has_cluster_dns.then_some(true) });
+        self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), Some(patch)).await
     }
 
     /// Records the network namespace of an endpoint's device.

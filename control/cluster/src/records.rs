@@ -210,6 +210,14 @@ impl Records {
         })
     }
 
+    /// One plugin data record.
+    pub fn data_record(&self, vni: u32, table: &str, key: &str) -> Option<&DataRecord> {
+        match &**self.0.get(&(format!("{DATA_PREFIX}{table}/{key}"), vni))? {
+            Item::Data(record) => Some(record),
+            _ => None,
+        }
+    }
+
     /// The records that differ from `before`, each with `true` if it was added or changed, and `false` if it was removed.
     pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a Item, bool)> {
         self.0.changes(&before.0).filter_map(|(_, old, new)| Some((&**new.or(old)?, new.is_some())))

@@ -9,6 +9,8 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 pub const PODMAN_PREFIX: &str = "podman-";
 /// The prefix of the names of the CNI plug-in's endpoints.
 pub const CNI_PREFIX: &str = "cni-";
+/// The maximum number of a container's labels that become selectors, and of its unconfirmed ones. The first in key order are used.
+pub const MAX_LABELS: usize = 256;
 const PLUGIN_PREFIXES: [&str; 3] = [CNI_PREFIX, "docker-", PODMAN_PREFIX];
 /// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
 const MIN_HEX_ID_LEN: usize = 12;
@@ -52,6 +54,17 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
 /// Whether the CNI or the Podman plug-in has created an endpoint. Such an endpoint ends with its network namespace.
 pub fn is_attachment(endpoint: &str) -> bool {
     is_generated(endpoint, &[CNI_PREFIX, PODMAN_PREFIX])
+}
+
+/// Whether Docker's driver has created an endpoint. The engine describes its container only after it has started.
+pub fn is_of_docker(endpoint: &str) -> bool {
+    is_generated(endpoint, &["docker-"])
+}
+
+/// Whether `text` can be the name of a container, a project or a service.
+pub fn is_engine_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    (1..=255).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 fn is_generated(endpoint: &str, prefixes: &[&str]) -> bool {

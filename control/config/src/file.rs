@@ -17,8 +17,8 @@ use crate::underlay::encryption::{ENCRYPTION, Encryption};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
 use crate::{
-    Guest, NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote, Routing,
-    Routings, SERVICE, Service,
+    Access, Guest, NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote,
+    Routing, Routings, SERVICE, Service,
 };
 
 /// Maximum size of a configuration file.
@@ -67,6 +67,10 @@ pub struct ConfigFile {
     pub routings: Routings,
     /// The guests. Their endpoints are among [`Config::ports`].
     pub guests: Vec<Guest>,
+    /// The policies of the ports that have one, by name.
+    pub access: Vec<(String, Access)>,
+    /// `host.cluster_dns`.
+    pub has_cluster_dns: bool,
     /// `host.route_swarm_subnets`.
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`.
@@ -130,6 +134,8 @@ impl From<Config> for ConfigFile {
             config,
             routings: Routings::new(),
             guests: Vec::new(),
+            access: Vec::new(),
+            has_cluster_dns: false,
             routes_swarm_subnets: true,
             last_drop_is_policy: false,
         }
@@ -171,7 +177,11 @@ impl ConfigFile {
             };
             let ports = table_list(&root, "port", &mut problems);
             let guests = ports.iter().filter_map(Guest::from_node).collect();
+            let access =
+                ports.iter().map(|node| (name_of(node).to_owned(), Access::from_node(node)));
             return Ok(Self {
+                access: access.filter(|(_, access)| access.policy.is_some()).collect(),
+                has_cluster_dns: host_flag(Host::read_cluster_dns).unwrap_or(false),
                 config,
                 routings: routings.collect(),
                 guests,

@@ -21,6 +21,7 @@ impl Port {
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &ENDPOINT, |fields| {
             Selectors::validate(fields);
+            crate::Access::read_api_keys(fields);
             Self::read(fields)
         })
     }

@@ -11,8 +11,9 @@
 //! | [`units`], `filter`, `text` | values with a unit, packet filters, serialization as strings |
 //! | `schema` | the untyped description of tables and keys |
 //! | `document` | the tree, the `keys!` macro, readers for tables and values, and error reports |
-//! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | [`container`] | the names and labels of containers, as aliases and selectors of their endpoints |
+//! | [`policy`] | access rules |
+//! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | `validator` | validation across objects |
 //! | `file`, `json`, `mistakes` | the entry points: [`Config::load`] and each object's `from_json` |
 //! | `reference` | the JSON schema and the man page |
@@ -36,6 +37,7 @@ mod host;
 mod json;
 mod mistakes;
 mod network;
+pub mod policy;
 mod port;
 mod reference;
 mod schema;
@@ -58,7 +60,6 @@ pub use host::outside::{Firewall, OUTSIDE, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
 pub use host::{Host, MEMORY_FLOOR, Offload, Workers};
 pub use mistakes::{malformed_addresses, nft_identifier};
-pub use network::acl::{BadRule, Rule, RuleTarget};
 pub use network::dns::Dns;
 pub use network::keys::NETWORK;
 pub use network::mac::{default_mac, derive_mac, gateway_mac, mac_seed};
@@ -67,6 +68,8 @@ pub use network::parent::{LOCAL_VLANS, Lan, Parent, ParentKind, Trunk};
 pub use network::routing::{GatewayMode, Routing, Routings};
 pub use network::subnet::{Family, Subnet};
 pub use network::{Driver, MIN_IPV6_MTU, Network, Reserved};
+pub use policy::released::{BadRule, Rule, RuleTarget};
+pub use port::access::{Access, Container, ContainerNames};
 pub use port::dscp::Dscp;
 pub use port::guest::{Guest, Mobility};
 pub use port::keys::PORT;

@@ -63,6 +63,9 @@ impl Daemon {
                 if let Some(reason) = port.and_then(Port::reason) {
                     json["waiting"] = reason.into();
                 }
+                if let Some(error) = self.switch().confinement_error(name) {
+                    json["unconfined"] = error.into();
+                }
                 json
             }),
             Kind::Service => applied_json.or_else(|| shared.inspect_defined_service(model, name)),
@@ -70,6 +73,18 @@ impl Daemon {
             Kind::Peer => applied_json,
         };
         json.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
+    }
+
+    /// Ends an observation of connections. After a hot restart, the tables belong to the new process and stay as they are.
+    pub fn end_observation(
+        &mut self,
+        filter: &switch::access::log::EndpointFilter,
+    ) -> Result<(), Error> {
+        if self.has_handed_over {
+            return Ok(());
+        }
+        let result = self.local.switch.end_observation(filter);
+        self.local.exit_on_error(result)
     }
 
     /// The body of a run-time object after `patch`; `None` if the API cannot change the object.
@@ -249,14 +264,17 @@ impl Kind {
 
 fn log_acl_warnings(model: &Model, kind: Kind, name: &str) {
     let rules = match kind {
-        Kind::Network => model.networks.get(name).map(|network| (network.id, &network.spec.acl)),
-        Kind::Endpoint => {
-            model.endpoints.get(name).map(|endpoint| (endpoint.segment, &endpoint.spec.acl))
+        Kind::Network => {
+            model.networks.get(name).map(|network| (network.id, model.network_policy(name)))
         }
+        Kind::Endpoint => model
+            .endpoints
+            .get(name)
+            .map(|endpoint| (endpoint.segment, model.endpoint_policy(name))),
         _ => None,
     };
-    let Some((segment, Some(acl))) = rules else { return };
-    for warning in model::check::rule_warnings(model, (segment, name), acl) {
+    let Some((segment, Some(policy))) = rules else { return };
+    for warning in model::check::policy_warnings(model, (segment, name), policy) {
         tracing::warn!("{warning}");
     }
 }

@@ -20,6 +20,7 @@ mod endpoints;
 mod handoff;
 mod host_ports;
 mod hosts;
+mod identities;
 pub(crate) mod ingress_ports;
 mod local_records;
 mod members;
@@ -74,6 +75,8 @@ pub(crate) struct ClusterSync {
     allocations: AllocationRequests,
     record_cache: RecordCache,
     awaited: AwaitedRecords,
+    /// Whether the labels in another host's rules have changed since this host published its records.
+    has_new_labels: bool,
     /// When each idle cluster network lost its last local endpoint or service.
     idle_networks: BTreeMap<String, Instant>,
 }
@@ -102,6 +105,7 @@ impl ClusterSync {
             allocations: AllocationRequests::default(),
             record_cache: RecordCache::default(),
             awaited: AwaitedRecords::default(),
+            has_new_labels: false,
             idle_networks: BTreeMap::new(),
         })
     }
@@ -304,7 +308,7 @@ impl ClusterSync {
     /// Stores a host's records and queues the changed ones. The old records are kept for the VNIs in `awaited`, whose networks are not
     /// synchronised yet.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
-        let Self { state, topology, services, .. } = self;
+        let Self { state, topology, services, has_new_labels, .. } = self;
         let old_records = state.hosts.records.remove(&host).unwrap_or_default();
         records.keep(&old_records, awaited);
         state.hosts.records.extend((!records.is_empty()).then(|| (host, records.clone())));
@@ -320,7 +324,10 @@ impl ClusterSync {
                 Item::Service(service) => services.on_record(host, service, is_present),
                 Item::Failing(_) => health_changed = true,
                 Item::Data(record) if record.table == TASK_TABLE => services.force_resolve(),
-                Item::Data(_) => {}
+                Item::Data(record) if record.table == identities::IDENTITY_TABLE => {
+                    topology.pending_endpoints.insert((host, record.key.clone()));
+                }
+                Item::Data(record) => *has_new_labels |= record.table == identities::LABEL_TABLE,
             }
         }
         if health_changed {
@@ -347,6 +354,9 @@ impl ClusterSync {
             self.apply_pending(local);
         }
         self.awaited.update(local, &self.state, Instant::now());
+        if std::mem::take(&mut self.has_new_labels) {
+            self.state.publish_records(local);
+        }
     }
 
     fn apply_pending(&mut self, local: &mut LocalState) {

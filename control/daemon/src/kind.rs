@@ -48,6 +48,9 @@ impl Kind {
                 let mut json =
                     guest.map_or_else(|| endpoint.spec.to_json(), |guest| guest.spec.to_json());
                 json["origin"] = json!(endpoint.origin);
+                if let Some(access) = model.access().get(name) {
+                    access.add_to_json(&mut json);
+                }
                 json[Selectors::KEY] = json!(model.selectors_of(name));
                 json["mac"] = guest.map_or(endpoint.mac, |guest| guest.mac).to_string().into();
                 if !model.is_standby(name) {

@@ -14,6 +14,7 @@
 
 mod addresses;
 pub mod capture;
+pub mod connections;
 pub mod containers;
 pub mod explain;
 pub mod replay;

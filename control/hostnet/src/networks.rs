@@ -43,6 +43,8 @@ pub struct NetworkDevice {
     pub is_internal: bool,
     /// Whether traffic between its endpoints is blocked.
     pub is_isolated: bool,
+    /// Whether its endpoints keep their addresses as clients of its published ports, because access rules identify them by those.
+    pub identifies_clients: bool,
     /// The gateway modes and SNAT addresses.
     pub routing: Routing,
 }
@@ -74,6 +76,7 @@ impl NetworkDevice {
             is_bridge: network.bridge().is_some(),
             is_internal: network.internal,
             is_isolated: network.isolated,
+            identifies_clients: false,
             routing,
         }
     }

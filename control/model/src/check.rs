@@ -19,7 +19,8 @@ use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
 pub use warnings::{
-    bridge_acl_warnings, obsolete_warnings, rule_warnings, unknown_names, unresolved_references,
+    bridge_acl_warnings, obsolete_warnings, policy_warnings, rule_warnings, unknown_names,
+    unknown_subjects, unresolved_references,
 };
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
@@ -292,7 +293,7 @@ fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint
     if !spec.aliases.is_empty() {
         write!(f, ", aliases {}", comma_separated(&spec.aliases))?;
     }
-    if let Some(acl) = &spec.acl {
+    if let Some(acl) = model.endpoint_policy(&spec.name).and_then(|policy| policy.rules.as_ref()) {
         write!(f, ", {}", pluralise(acl.len(), "access rule"))?;
     }
     spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", mirrored to {}", mirror.port))?;

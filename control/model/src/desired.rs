@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use config::{
-    Config, ConfigFile, Guest, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing,
-    Routings, Selectors,
+    Access, Config, ConfigFile, Guest, Network, OUTSIDE, ObjectValidator, Outside, Problem,
+    Routing, Routings, Selectors,
 };
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use thiserror::Error;
 
 use super::{GuestStates, Origin};
+use crate::access::{RemoteIdentity, remote_key};
 pub(crate) use guests::DesiredGuest;
 
 /// An object created at run time, in its stored form: its API body.
@@ -84,6 +85,9 @@ pub struct Desired {
     pub(crate) ports: Vec<(Origin, config::Port)>,
     /// The selectors of the ports that were created at run time, by name.
     pub(crate) selectors: Vec<(String, Selectors)>,
+    /// The policies and containers of the ports, by name.
+    pub(crate) access: Vec<(String, Access)>,
+    pub(crate) identities: Vec<((String, String), Arc<RemoteIdentity>)>,
     /// By name. The endpoint of each is among `ports`.
     pub(crate) guests: BTreeMap<String, DesiredGuest>,
     pub(crate) guest_states: GuestStates,
@@ -120,6 +124,7 @@ impl Desired {
             keeps_remotes: current.is_some(),
             validator: current.map(ObjectValidator::remotes_only).unwrap_or_default(),
             routings: file.routings.clone(),
+            access: file.access.clone(),
             guest_states: guest_states.clone(),
             ..Self::default()
         };
@@ -251,12 +256,18 @@ impl Desired {
                     Some(guest) => self.add_guest(Origin::Api, guest)?,
                     None => self.add_port(config::Port::from_json(body)?)?,
                 }
+                self.access.push((object.name().to_owned(), Access::from_json(object.body())));
                 let selectors = Selectors::from_json(object.body());
                 self.selectors.push((object.name().to_owned(), selectors));
                 Ok(())
             }
             Stored::Remote(_) => {
-                self.add_remote_as_observed(Origin::Api, Arc::new(config::Remote::from_json(body)?))
+                let remote = Arc::new(config::Remote::from_json(body)?);
+                self.add_remote_as_observed(Origin::Api, Arc::clone(&remote))?;
+                if let Some(identity) = RemoteIdentity::from_body(object.body()) {
+                    self.identities.push((remote_key(&remote), identity));
+                }
+                Ok(())
             }
             Stored::Service(_) => {
                 let service = config::Service::from_stored(body)?;

@@ -148,6 +148,7 @@ impl Model {
         let to_change = |old, new| Change::RemoteChanged { old, new };
         let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
         changes.extend(diff_map(&old.remotes, &new.remotes, added, to_change, removed));
+        changes.extend(identity_changes(old, new));
         let to_change = |old, new| Change::ServiceChanged { old, new };
         let (added, removed) = (Change::ServiceAdded, Change::ServiceRemoved);
         changes.extend(diff_map(&old.services, &new.services, added, to_change, removed));
@@ -184,10 +185,30 @@ fn diff_map<K: Ord, T: Eq>(
     updates.into_iter().chain(removals)
 }
 
+/// The changes of the remotes that differ only in their identity.
+fn identity_changes(old: &Model, next: &Model) -> Vec<Change> {
+    let changed = next.access_index.remotes.changes(&old.access_index.remotes);
+    let keys = std::collections::BTreeSet::from_iter(changed.map(|(key, ..)| key));
+    if keys.is_empty() {
+        return Vec::new();
+    }
+    let remotes = next.remotes.iter().filter(|(key, remote)| {
+        old.remotes.get(key) == Some(remote)
+            && keys.contains(&crate::access::remote_key(&remote.spec))
+    });
+    remotes
+        .map(|(_, remote)| Change::RemoteChanged {
+            old: Arc::clone(remote),
+            new: Arc::clone(remote),
+        })
+        .collect()
+}
+
 fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Change> {
     let name = &new.spec.name;
-    let has_same_keys =
-        old.selectors_of(name) == next.selectors_of(name) && old.guest(name) == next.guest(name);
+    let has_same_keys = old.selectors_of(name) == next.selectors_of(name)
+        && old.guest(name) == next.guest(name)
+        && old.access().get(name) == next.access().get(name);
     match old.endpoints.get(name).filter(|before| before.id == new.id) {
         None => Some(Change::EndpointAdded(new.clone())),
         Some(before) if before == new && has_same_keys => None,

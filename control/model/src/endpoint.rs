@@ -39,6 +39,14 @@ impl Endpoint {
         config::Outside::is_host_port(&self.spec.name)
     }
 
+    /// The namespace of its container, if it has one.
+    pub fn netns(&self) -> Option<&config::Netns> {
+        match &self.spec.device {
+            config::Device::Existing { .. } => None,
+            device => device.netns(),
+        }
+    }
+
     /// The namespace into which a container engine has moved the device.
     pub fn engine_netns(&self) -> Option<&config::Netns> {
         match &self.spec.device {

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `network`, `endpoint`, `guest`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
 //! | `address_index`, `selector_index`, `service_index` | lookups between services and their backends |
+//! | [`access`] | policies, and the containers that their rules select |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
 //! | `desired` | the file's objects merged with those created at run time |
@@ -22,6 +23,7 @@
 //! | [`check`] | `heddle check` |
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod address_index;
 mod avoidance;
 pub mod check;
@@ -95,6 +97,7 @@ pub struct Model {
     /// Finds local and remote endpoints by IP address, name or alias.
     pub whereabouts: AddressIndex,
     guests: Arc<BTreeMap<String, Guest>>,
+    access_index: access::AccessIndex,
     selector_index: selector_index::SelectorIndex,
     /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,
@@ -145,6 +148,12 @@ impl Model {
         })
     }
 
+    /// The endpoints in the namespace of `endpoint`, if it has one, with itself. It visits all endpoints.
+    pub fn in_same_netns(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Endpoint>> {
+        let netns = endpoint.netns();
+        self.members().filter(move |other| netns.is_some() && other.netns() == netns)
+    }
+
     /// A network's NAT and gateway mode settings.
     pub fn routing(&self, network: &str) -> &Routing {
         static DEFAULT: Routing = Routing::DEFAULT;
@@ -177,11 +186,13 @@ impl Model {
         for reference in acl_references(&endpoint) {
             self.acl_references.insert(reference, ());
         }
+        self.access_index.set_from_port(&endpoint.spec);
         self.endpoints.insert(endpoint.spec.name.clone(), endpoint);
     }
 
     pub(crate) fn remove_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
         let endpoint = self.endpoints.remove(name)?;
+        self.access_index.set(name, config::Access::default());
         if let Some((segment, mac)) = endpoint.station() {
             self.whereabouts.remove_endpoint((segment, mac), &endpoint);
             self.residents.remove(&(segment, mac));

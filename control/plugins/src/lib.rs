@@ -2,6 +2,7 @@
 //! netavark. They are clients of heddle's API, and depend on neither the switch nor the cluster.
 #![forbid(unsafe_code)]
 
+mod acl;
 pub mod cni;
 pub mod docker;
 mod error;

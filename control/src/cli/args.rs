@@ -91,6 +91,14 @@ pub(super) enum Command {
     /// Trace live packets through the pipeline: each step, the matching table entry and the
     /// verdict.
     Trace(Trace),
+    /// List recent connections and follow new ones, with their names, verdicts and bytes.
+    ///
+    /// Endpoints with access rules are always logged, and others while this command runs. The column AT says which end has logged a
+    /// connection. The bytes of one that is still open end in a plus sign.
+    Observe(super::observe::Observe),
+    /// Make access rules or a map from the logged connections.
+    #[command(subcommand)]
+    Policy(super::observe::Policy),
     /// Simulate a packet step by step and, if it is dropped, report what must change for it to
     /// pass. No packet is sent and no state changes.
     ///

@@ -15,6 +15,7 @@ mod lab;
 mod log;
 mod object_flags;
 mod objects;
+mod observe;
 mod output;
 mod perf;
 mod replay;
@@ -112,6 +113,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Show(options) => show::run(&connect()?, &options),
         Command::Top(options) => top::run(&connect()?, &options),
         Command::Trace(options) => trace::run(&connect()?, &options),
+        Command::Observe(options) => observe::run(&connect()?, &options),
+        Command::Policy(command) => observe::run_policy(&connect()?, &command),
         Command::Explain(options) => explain::run(connect, options),
         Command::Capture(options) => capture::run(&connect()?, &options),
         Command::Reload { json } => control::reload(&connect()?, json),

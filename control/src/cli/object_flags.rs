@@ -181,6 +181,12 @@ pub(super) struct EndpointKeys {
     /// An access rule such as "deny tcp to any port 25"; repeatable. The first match applies.
     #[arg(long, value_name = "RULE")]
     acl: Vec<String>,
+    /// Only log what the rules would deny.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    acl_audit: Option<bool>,
+    /// Forward only the DNS names that a rule allows.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dns_filter: Option<bool>,
     /// DSCP to set on the endpoint's packets: ef, af41, cs1 or a number. The default, trust, leaves
     /// it unchanged.
     #[arg(long)]

@@ -39,6 +39,10 @@ pub struct PeerPaths {
     /// The names of the peers that are members of this host's cluster.
     pub(crate) cluster_peers: BTreeSet<String>,
     pub(crate) links: LinkStates,
+    /// The addresses of the host's devices, for access rules.
+    pub(crate) host_addresses: Vec<std::net::IpAddr>,
+    /// The resolved addresses and the log writer of each endpoint that has rules or is observed, by name.
+    pub(crate) bindings: BTreeMap<String, pipelines::tables::policy::Binding>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
@@ -117,7 +121,13 @@ impl PeerPaths {
             let dummy_sa = live_sa.with_key(dummy_key(live_sa.cipher())?);
             Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), dummy_sa)))
         });
+        let mut bindings = self.bindings.clone();
+        for binding in bindings.values_mut() {
+            binding.log = None;
+        }
         Self {
+            bindings,
+            host_addresses: self.host_addresses.clone(),
             peer_routes: self.peer_routes.clone(),
             external_hops: self.external_hops.clone(),
             masquerades: self.masquerades,

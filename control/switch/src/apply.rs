@@ -29,16 +29,19 @@ impl Switch {
         }
         let all_changes = changes.clone();
         let is_first_plan = !std::mem::replace(&mut self.has_applied_plan, true);
+        let prepared_access = self.prepare_access(&changes, next.model());
         if is_first_plan {
             // Queries are waiting already, and the DNS thread can open its listeners while this thread opens the devices.
             self.plane.names().follow(changes.clone(), next.model());
         }
         let affects_ports = affects_ports(&changes);
-        let affects_host = affects_host(&changes, next.model());
+        let affects_host = affects_host(&changes, next.model())
+            || changes_client_nat(self.inventory.model(), next.model());
         self.host_updater().begin_change(&changes, next.model());
         let (removals, additions): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(Change::is_removal);
         self.apply_removals(&removals, next.model())?;
+        self.forget_removed_endpoints(&removals, next.model());
         self.isolation.follow(&all_changes, next.model());
         self.update_isolation();
         if affects_ports || all_changes.is_empty() {
@@ -75,6 +78,7 @@ impl Switch {
         } else if is_gate_open {
             self.plane.names().wait_for_listeners();
         }
+        self.finish_access(&additions, prepared_access);
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");
         }
@@ -227,6 +231,12 @@ impl Switch {
 /// change of that peer.
 fn affects_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
+}
+
+/// Whether a network begins or ceases to [identify](Model::identifies_clients) the clients of its published ports.
+fn changes_client_nat(old: &Model, new: &Model) -> bool {
+    let mut networks = new.networks.values().filter(|network| network.publishes);
+    networks.any(|network| old.identifies_clients(network.id) != new.identifies_clients(network.id))
 }
 
 /// Updates the uplinks' MAC address filters and the underlay's list of networks.

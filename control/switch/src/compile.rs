@@ -9,7 +9,7 @@ mod egress_nat;
 mod features;
 mod host;
 mod overlay;
-mod policy;
+pub(crate) mod policy;
 mod services;
 mod snooping;
 #[cfg(any(test, feature = "testing"))]
@@ -66,6 +66,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
         services::put_services(&mut tables, model, network, &NextServices::new(), |_| true);
     }
     services::put_published(&mut tables, model);
+    policy::put_all(&mut tables, model, paths);
     egress_nat::put_egress(&mut tables, model, paths);
     host::put_host_tables(&mut tables, model, paths);
     mark_links(&mut tables, model, &paths.links);
@@ -116,7 +117,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
         }
     }
     services::apply(&mut tables, changes, model, paths);
-    policy::apply(&mut tables, changes, model);
+    policy::apply(&mut tables, changes, model, paths);
     mark_links(&mut tables, model, &paths.links);
     if !paths.incomplete_vnis.is_empty() {
         mark_incomplete(&mut tables, model, paths);
@@ -202,9 +203,8 @@ fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Writes a network's ACL, segment row and host stack port. A trunk network has only the ACL, since its parent owns the segments.
+/// Writes a network's segment row and host stack port. A trunk network has neither, since its parent owns the segments.
 fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
-    policy::put_network_acl(tables, model, network);
     if network.trunk.is_some() {
         return;
     }
@@ -349,7 +349,8 @@ fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint:
     let mut row = if endpoint.is_host_port() {
         host_port_row(network, endpoint)
     } else {
-        let policy = policy::endpoint_policy(tables, model, network, endpoint);
+        // Policies are compiled last, and continue the hit counts of this one.
+        let policy = tables.port(endpoint.id).policy.clone();
         Port { policy, ..port_row(network, endpoint) }
     };
     features::mark_guest(&mut row, model, endpoint);

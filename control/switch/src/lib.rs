@@ -12,6 +12,7 @@
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `service_removal` | resets a service's connections ahead of its removal |
+//! | [`access`] | the state of access control, and the connection log |
 //! | `multicast` | IGMP and MLD snooping |
 //! | [`host_network`], `host_routes` | routes, NAT and published ports in the host's kernel |
 //! | `parents` | Linux bridges, and ipvlan on parents |
@@ -23,6 +24,7 @@
 //! | `handoff` | state kept across a hot restart |
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod adjacency;
 mod apply;
 mod backends;
@@ -97,6 +99,7 @@ pub struct Switch {
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
+    access: access::AccessControl,
     parents: Parents,
     reply_routes: ReplyRoutes,
     isolation: Isolation,
@@ -142,7 +145,9 @@ impl Switch {
         plane.hold_packets()?;
         cores::warn_of_unpinned(&plane, &cores)?;
         plane.fences.restore(&config.host.state);
+        plane.names().access().lock().store_in(&config.host.state.join("resolved"));
         Ok(Self {
+            access: access::AccessControl::default(),
             inventory: Inventory::default(),
             plane,
             ports,

@@ -17,6 +17,7 @@ impl Switch {
     /// Does the periodic maintenance. Call it about once a second.
     pub fn tend(&mut self) -> Result<(), SwitchError> {
         self.plane.sweep()?;
+        self.maintain_access();
         let plan = self.inventory.pass(since_epoch());
         self.carry_out_if_any(plan)?;
         let model = self.inventory.model();
@@ -54,6 +55,7 @@ impl Switch {
         let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
         self.snooper().has_member_timer_before(deadline)
             || self.plane.offloaded().is_some_and(|sweeper| sweeper.has_active_flows())
+            || self.connection_log().is_busy()
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 
@@ -72,6 +74,7 @@ impl Switch {
         self.ports.raise(&self.plane, &opened);
         self.ports.store_queues(&self.plane);
         self.plane.sweep_flows();
+        self.reconcile_access(has_link_events)?;
         self.host_updater().maintain()?;
         let model = self.inventory.model();
         self.reply_routes.install(&self.alias_prefix, model);

@@ -170,7 +170,7 @@ fn routable_addresses(netlink: &mut Netlink) -> Option<Vec<(u32, IpAddr)>> {
     Some(addresses.filter(|(_, ip)| is_routable(*ip)).collect())
 }
 
-fn is_routable(address: IpAddr) -> bool {
+pub(crate) fn is_routable(address: IpAddr) -> bool {
     let is_link_local = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
     !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }

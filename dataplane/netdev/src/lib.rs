@@ -28,6 +28,7 @@ pub mod netlink;
 pub mod netns;
 mod netns_handle;
 mod released;
+pub mod resolver_guard;
 pub mod sk_lookup;
 pub mod sockopt;
 pub mod sysfs;

@@ -178,9 +178,19 @@ impl Topology {
 
     /// Starts the heddle daemon on a host, or restarts it after [`Topology::take`].
     pub fn launch(&mut self, lab: &Lab, heddle: &Path, host: usize) -> Result<()> {
-        let configuration = self.configuration(host);
+        self.launch_with_config(lab, heddle, host, &self.configuration(host))
+    }
+
+    /// Like [`Self::launch`], with another configuration than the plan's.
+    pub fn launch_with_config(
+        &mut self,
+        lab: &Lab,
+        heddle: &Path,
+        host: usize,
+        toml: &str,
+    ) -> Result<()> {
         let node = &mut self.nodes[host];
-        node.switch = Some(Switch::start(lab, &node.host, heddle, &configuration)?);
+        node.switch = Some(Switch::start(lab, &node.host, heddle, toml)?);
         Ok(())
     }
 

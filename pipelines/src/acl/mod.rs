@@ -6,11 +6,13 @@
 //! evaluation, however many rules there are; when it changes, the flow's next packet is evaluated
 //! again.
 
+mod evaluate;
 mod flow_kind;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow::{Break, Continue};
 
+use dataplane::flows::Fields;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
@@ -26,9 +28,10 @@ use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{
     Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Table, Target, probe,
 };
-use crate::tables::policy::{Direction, Flow, Policy, Rules};
+use crate::tables::policy::{Direction, Flow, Mode, Policy};
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
+use evaluate::{Acls, Tuple};
 use flow_kind::FlowKind;
 
 /// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL denies it.
@@ -86,7 +89,7 @@ pub fn track_open_connection(
     now: Tick,
 ) {
     let ends = Ends { source: client.into(), destination: server.into() };
-    flows.insert_established(&flow_entry(port, protocol::TCP, &ends, MacAddr::BROADCAST), now);
+    flows.insert_established(&flow_entry(port, protocol::TCP, &ends, UNEVALUATED), now);
 }
 
 /// Whether a packet is for heddle's own stack or is a backend's hairpin reply to a VIP, rather than a request to a service.
@@ -108,46 +111,18 @@ fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
             .map_or_else(|| gateway.owns(address.into()), |services| !is_for_service(services))
 }
 
-/// The ACLs that apply to an endpoint, in the order of evaluation.
-#[derive(Clone, Copy)]
-struct Acls<'t> {
-    endpoint_acl: Option<&'t Rules>,
-    network_acl: Option<&'t Rules>,
-    tables: &'t Tables,
-}
-
-impl<'t> Acls<'t> {
-    /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything is allowed.
-    fn for_endpoint(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
-        let network_acl = tables.rules.row(segment.index()).and_then(Option::as_deref);
-        let endpoint_acl = policy.rules.as_deref();
-        (endpoint_acl.is_some() || network_acl.is_some()).then_some(Self {
-            endpoint_acl,
-            network_acl,
-            tables,
-        })
-    }
-
-    /// Hashes both rule sets and the flow's initial direction, which cannot be inferred from addresses since those can be forged. The
-    /// result is a `MacAddr` because the flow's conntrack entry stores it in its MAC address field.
-    fn ruleset_hash(self, initial_direction: Direction) -> MacAddr {
-        let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        let hash = hash_of(self.endpoint_acl) ^ hash_of(self.network_acl).rotate_left(24);
-        MacAddr::from_u64(
-            (hash << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
-        )
-    }
-
-    /// Whether the first matching rule allows a flow. The default is to deny.
-    fn allows_flow<T: Trace>(self, state: &mut WorkerState, flow: &Flow) -> bool {
-        for (rules, of_network) in [(self.endpoint_acl, false), (self.network_acl, true)] {
-            if let Some((number, allows)) = rules.and_then(|rules| rules.judge(flow)) {
-                state.tell::<T>(|| TraceEvent::Ruled { number: Some(number), of_network, allows });
-                return allows;
-            }
-        }
-        state.tell::<T>(|| TraceEvent::Ruled { number: None, of_network: false, allows: false });
-        false
+/// Adds bytes that the kernel has forwarded to the meter of their connection at the endpoint `port`.
+pub(crate) fn count_offloaded(
+    state: &WorkerState,
+    port: PortId,
+    direction: Direction,
+    fields: &Fields,
+    bytes: u64,
+) {
+    let [source, destination] = fields.sockets().map(Into::into);
+    if let Some((entry, _)) = find_flow(state, port, fields.protocol, &Ends { source, destination })
+    {
+        state.flows.add_bytes(entry.meter(), direction == Direction::Received, bytes);
     }
 }
 
@@ -160,43 +135,47 @@ fn check_packet<T: Trace>(
     packet: &Packet,
 ) -> Step {
     let is_permitted = match FlowKind::of(packet) {
+        FlowKind::Flow { protocol, ends, flags } => {
+            let headers = Tuple { port, direction, protocol, ends };
+            track_flow::<T>(state, acls, &headers, flags, packet.data().len() as u64)
+        }
+        _ if acls.mode() != Mode::Enforce => true,
+        FlowKind::LinkControl if acls.is_strict() && leaves_link(acls.tables, port, packet) => {
+            false
+        }
         // ARP and ND must always work, and non-first fragments are harmless because they cannot be reassembled without the first.
         FlowKind::LinkControl | FlowKind::LaterFragment => true,
         FlowKind::HiddenPorts => false,
-        FlowKind::NonIp => acls.allows_flow::<T>(state, &Flow::foreign(direction)),
-        FlowKind::IcmpError(protocol, quoted) => {
-            is_tracked_allowed::<T>(state, acls, port, direction.opposite(), protocol, quoted)
-        }
-        FlowKind::Flow { protocol, ends, flags } => {
-            let flow = Flow::new(direction, protocol, &ends);
-            track_flow::<T>(state, acls, port, &flow, protocol, ends, flags)
+        FlowKind::NonIp => acls.judge::<T>(state, &Flow::foreign(direction), 0).allows,
+        FlowKind::IcmpError(protocol, ends) => {
+            let quoted = Tuple { port, direction: direction.opposite(), protocol, ends };
+            is_tracked_allowed::<T>(state, acls, &quoted)
         }
     };
     if is_permitted { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
 }
 
-/// Whether a packet that travelled in this direction belongs to a tracked flow that the current rules allow.
-fn is_tracked_allowed<T: Trace>(
-    state: &mut WorkerState,
-    acls: Acls<'_>,
-    port: PortId,
-    direction: Direction,
-    protocol: u8,
-    ends: Ends,
-) -> bool {
-    let Some((entry, is_original)) = find_flow(state, port, protocol, &ends) else { return false };
-    let (initial_direction, first_ends) = initial_direction_and_ends(direction, ends, is_original);
-    entry.connection.station == acls.ruleset_hash(initial_direction)
-        || acls.allows_flow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
+/// Whether the gateway would route an IPv6 packet out of the network of the endpoint at `port`.
+fn leaves_link(tables: &Tables, port: PortId, packet: &Packet) -> bool {
+    let destination = flow_kind::ip_addresses(packet).map(|ends| ends.destination.address.into());
+    let Some(IpAddr::V6(address)) = destination else { return false };
+    let routes =
+        tables.segment(tables.port(port).role.segment()).and_then(|row| row.routes.as_ref());
+    !address.is_multicast()
+        && !address.is_unicast_link_local()
+        && routes.is_some_and(|routes| routes.subnet(address.into()).is_none())
 }
 
-/// The direction, addresses and ports of a flow's first packet, derived from a later packet in either direction.
-fn initial_direction_and_ends(
-    direction: Direction,
-    ends: Ends,
-    is_original: bool,
-) -> (Direction, Ends) {
-    if is_original { (direction, ends) } else { (direction.opposite(), ends.reversed()) }
+/// Whether a packet belongs to a tracked flow that the current rules allow.
+fn is_tracked_allowed<T: Trace>(state: &mut WorkerState, acls: Acls<'_>, packet: &Tuple) -> bool {
+    let Some((entry, is_original)) = find_flow(state, packet.port, packet.protocol, &packet.ends)
+    else {
+        return false;
+    };
+    let opening = packet.first_of_flow(is_original);
+    let stamp = entry.connection.station;
+    acls.is_current(stamp, opening.direction)
+        || acls.judge_flow::<T>(state, &opening, Some(stamp)).allows
 }
 
 /// Whether a packet belongs to an allowed flow or starts one. Updates the flow's entry.
@@ -204,22 +183,23 @@ fn initial_direction_and_ends(
 fn track_flow<T: Trace>(
     state: &mut WorkerState,
     acls: Acls<'_>,
-    port: PortId,
-    flow: &Flow,
-    protocol: u8,
-    ends: Ends,
+    packet: &Tuple,
     flags: u8,
+    bytes: u64,
 ) -> bool {
-    let hash_for = |is_original| {
-        acls.ruleset_hash(initial_direction_and_ends(flow.direction, ends, is_original).0)
-    };
+    let Tuple { port, direction, protocol, ends } = *packet;
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_original = match find_flow(state, port, protocol, &ends) {
+    let bytes = if probe::is_probing() { 0 } else { bytes };
+    let (is_original, earlier_stamp) = match find_flow(state, port, protocol, &ends) {
         // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing an allowed flow's tuple.
         Some((entry, is_original))
-            if entry.connection.station == hash_for(is_original) && (is_original || !is_syn) =>
+            if acls.is_current(
+                entry.connection.station,
+                packet.first_of_flow(is_original).direction,
+            ) && (!is_syn || is_original && !entry.phase().is_over()) =>
         {
             entry.note(Event::of(flags, is_original), state.tick);
+            state.flows.add_bytes(entry.meter(), direction == Direction::Received, bytes);
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
@@ -227,35 +207,71 @@ fn track_flow<T: Trace>(
         entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => return false,
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
-        Some((_, is_original)) if !is_syn => is_original,
+        Some((entry, is_original)) if !is_syn => (is_original, Some(entry.connection.station)),
+        // Taking this for a reply would let a server that may accept any client send to any address.
+        None if direction == Direction::Sent && acls.is_strict() => (true, None),
         // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower port is the server.
-        None if protocol == protocol::TCP && !is_syn => ends.source.port >= ends.destination.port,
-        _ => true,
+        None if protocol == protocol::TCP && !is_syn => {
+            (ends.source.port >= ends.destination.port, None)
+        }
+        _ => (true, None),
     };
-    let (initial_direction, first_ends) =
-        initial_direction_and_ends(flow.direction, ends, is_original);
-    if !acls.allows_flow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends)) {
+    let opening = packet.first_of_flow(is_original);
+    let judgement = acls.judge_flow::<T>(state, &opening, earlier_stamp);
+    if !judgement.allows && acls.mode() == Mode::Enforce {
+        acls.log(state, &opening, judgement, None, false);
         return false;
     }
-    match find_flow(state, port, protocol, &ends) {
-        Some((entry, was_original)) if was_original == is_original => {
-            entry.move_to(hash_for(is_original));
-            entry.note(Event::of(flags, is_original), state.tick);
+    store_flow(
+        state,
+        acls.tables,
+        packet,
+        is_original,
+        flags,
+        acls.stamp(opening.direction, judgement.domain),
+    );
+    if acls.is_logged() {
+        let meter = find_flow(state, port, protocol, &opening.ends).map(|(entry, _)| entry.meter());
+        let is_new = earlier_stamp.is_none_or(|stamp| stamp == UNEVALUATED);
+        if is_new || !judgement.allows || acls.mode() == Mode::Observe {
+            acls.log(state, &opening, judgement, meter, is_new);
         }
-        stale_entry => {
-            if let Some((entry, _)) = stale_entry {
-                entry.end();
-            }
-            if acls.tables.remembers_more_of(port) {
-                // If the table is full or busy, the flow's next packet is evaluated again.
-                let connection = flow_entry(port, protocol, &first_ends, hash_for(is_original));
-                let inserted = state.flows.insert(&connection, state.tick);
-                state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
-            }
+        if let Some(meter) = meter {
+            state.flows.add_bytes(meter, direction == Direction::Received, bytes);
         }
     }
     true
 }
+
+/// Tracks the flow of a packet that has passed the rules.
+#[inline(always)]
+fn store_flow(
+    state: &WorkerState,
+    tables: &Tables,
+    packet: &Tuple,
+    is_original: bool,
+    flags: u8,
+    stamp: MacAddr,
+) {
+    let Tuple { port, protocol, ends, .. } = *packet;
+    if let Some((entry, was_original)) = find_flow(state, port, protocol, &ends) {
+        if was_original == is_original {
+            entry.move_to(stamp);
+            entry.note(Event::of(flags, is_original), state.tick);
+            return;
+        }
+        entry.end();
+    }
+    if tables.remembers_more_of(port) {
+        // If the table is full or busy, the flow's next packet is evaluated again.
+        let connection = flow_entry(port, protocol, &packet.first_of_flow(is_original).ends, stamp);
+        let inserted = state.flows.insert(&connection, state.tick);
+        state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
+    }
+}
+
+/// The stamp of a flow that no rules have seen.
+const UNEVALUATED: MacAddr = MacAddr::BROADCAST;
 
 /// Builds the conntrack entry of a flow that the ACL allows. The entry's segment field holds the endpoint's port ID.
 fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) -> Connection {

@@ -6,7 +6,7 @@
 //! a port without a service or without a backend go on to the gateway, which rejects them.
 
 pub mod abort;
-mod client_snat;
+pub(crate) mod client_snat;
 mod connect;
 mod errors;
 pub(crate) mod ftp;

@@ -94,7 +94,9 @@ pub(crate) fn load_balance<T: Trace>(
         return Continue(());
     };
     let segment_row = tables.segment(segment);
-    if !is_routable(client.address.into()) {
+    if !is_routable(client.address.into())
+        || claims_endpoint(tables, from, Neighbor { segment, address: client.address })
+    {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     }
     let services = segment_row.and_then(|row| row.services.as_deref());
@@ -136,6 +138,17 @@ pub(crate) fn load_balance<T: Trace>(
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
     }
     Break(Verdict::Forward(egress))
+}
+
+/// Whether a backend's rules would take an external client for the endpoint that has its address. On the way to a network's own TAP, the
+/// kernel masquerades such a client instead.
+#[inline(always)]
+fn claims_endpoint(tables: &Tables, from: &Origin<'_>, client: Neighbor) -> bool {
+    let host_stack = tables.segment(client.segment).and_then(|row| row.host.as_ref());
+    host_stack.is_some_and(|host| {
+        tables.port(host.port).bars.has(crate::tables::Features::IDENTIFIES_CLIENTS)
+    }) && !from.port.bars.is_host_port()
+        && tables.neighbors.find(client).is_some()
 }
 
 /// The network of a connection to a published port. A connection never changes its network: if the kernel has

@@ -234,6 +234,8 @@ fn translate_request<T: Trace>(
         (!is_other_address).then_some(backend.station)
     });
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
+    // An endpoint that keeps its address at a published port matches the entry of its own connection, which the kernel has to forward.
+    let connection = connection.filter(|_| !tables.is_entry(destination.address));
     let Some(connection) = connection else {
         return translate_reply::<T>(state, tables, from, addresses, flow, packet);
     };

@@ -21,9 +21,11 @@ use super::outage::{LEASE_NS, Outage};
 use super::probe::Prober;
 use super::scope::Scope;
 use super::services::{Context, ServiceFlows};
+use crate::acl;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_ENCAP_LEN, V6_ENCAP_LEN};
 use crate::tables::fdb::Key;
+use crate::tables::policy::Direction;
 use crate::tables::{Tables, conntrack};
 
 const SECOND: u64 = Nanos::SECOND.0;
@@ -377,6 +379,15 @@ impl Sweeper {
         for (to, overhead) in self.port_counters(tables, &decision.result) {
             to.tx_packets.add(packets);
             to.tx_bytes.add(bytes + packets * overhead);
+        }
+        for (end, direction) in
+            [(&decision.matched, Direction::Sent), (&decision.result, Direction::Received)]
+        {
+            if let Some((port, _)) = self.devices.end(tables, end)
+                && tables.port(port).policy.is_some()
+            {
+                acl::count_offloaded(&self.state, port, direction, end, bytes);
+            }
         }
         true
     }

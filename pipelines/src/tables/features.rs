@@ -26,6 +26,8 @@ impl Features {
     /// MAC addresses are learned from tunnels, where anti-spoofing is off. On a peer's port, this applies to all its networks. On
     /// the port of a network's host stack, it applies to all peers of that network.
     pub const TUNNEL_LEARNING: Self = Self(1 << 8);
+    /// On the port of a network's host stack: access rules identify the clients of the network's published ports by their addresses.
+    pub const IDENTIFIES_CLIENTS: Self = Self(1 << 9);
 
     /// The union of two sets.
     #[must_use]

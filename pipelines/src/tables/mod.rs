@@ -5,6 +5,7 @@
 //! touches. Configured MAC addresses are part of the snapshot, apart from the learned ones: frames can
 //! neither evict nor move them, and they appear and disappear together with their ports.
 
+pub mod connection_log;
 pub mod conntrack;
 pub mod duplicates;
 pub mod exact;

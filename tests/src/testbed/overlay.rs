@@ -143,6 +143,12 @@ impl Testbed<Overlay> {
         self.launch_program(host, &heddle());
     }
 
+    /// Like [`Self::launch`], with `edit` applied to the plan's configuration.
+    pub fn launch_edited(&mut self, host: usize, edit: fn(&str) -> String) {
+        let toml = edit(&self.configuration(host));
+        self.topology.launch_with_config(&self.lab, &heddle(), host, &toml).unwrap();
+    }
+
     /// Starts one host's heddle with a new plan. The other hosts keep their current configuration.
     pub fn launch_with(&mut self, host: usize, plan: Plan) {
         self.set_plan(plan);

@@ -49,6 +49,28 @@ pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words:
 }
 
 #[test]
+fn the_runtimes_arguments_carry_access_rules() {
+    let (testbed, runtime) = start();
+    let [client, server] = ["client", "server"].map(|name| testbed.add_namespace(name));
+    let with_acl = |acl| cni_config(&testbed, json!({ "args": { "heddle": { "acl": acl } } }));
+    let error = runtime.run("ADD", &server, &with_acl("allow tcp form any")).unwrap_err();
+    assert_contains(&error.to_string(), "`form`");
+    let result =
+        runtime.run("ADD", &server, &with_acl("allow tcp from @private port 80-81")).unwrap();
+    let mut variables = Runtime::cni_variables("ADD", "client", client.path(), DEVICE);
+    variables.push(("CNI_ARGS", "HEDDLE_ACL=deny tcp to any port 81;HEDDLE_ACL=allow any"));
+    runtime.call(&variables, &cni_config(&testbed, json!({}))).unwrap();
+    let address = ip(result_address(&result, 0));
+    for port in 80..=82 {
+        serve(&server, port, 0);
+    }
+    open(&client, (address, 80));
+    for port in [81, 82] {
+        assert!(!client.can_connect((address, port), Duration::from_millis(300)), "{port}");
+    }
+}
+
+#[test]
 fn add_check_and_del_manage_the_endpoints_of_containers() {
     let (mut testbed, runtime) = start();
     let config = cni_config(&testbed, json!({}));

@@ -5,7 +5,7 @@ use tests::prelude::*;
 use super::tutorial::{run_section, section};
 
 const HEADING: &str = "With Compose";
-const INSTALL_COMPOSE: &str =
+pub(super) const INSTALL_COMPOSE: &str =
     "mkdir -p ~/.docker/cli-plugins && ln -s $(command -v docker-compose) ~/.docker/cli-plugins";
 const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 
@@ -31,7 +31,7 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
             "{CREATE_NETWORK} --subnet 10.72.0.0/24 --ip-range 10.72.0.{range}/25 net"
         ))
     };
-    let docker_run = "docker run -d --network net --dns 10.72.0.1";
+    let docker_run = "docker run -d --network net";
     create(first, 0);
     first.run(&format!("{docker_run} --name one --label heddle.aliases=blue --label app=web web"));
     create(second, 128);

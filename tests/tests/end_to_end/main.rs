@@ -8,6 +8,7 @@ macro_rules! test_cases {
     };
 }
 
+mod access;
 mod anti_spoof;
 mod api;
 mod attack;

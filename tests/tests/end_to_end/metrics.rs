@@ -63,7 +63,7 @@ fn a_thousand_ports_are_scraped() {
     switch.stop().unwrap();
 }
 
-fn scrape(host: &Netns) -> Option<String> {
+pub(super) fn scrape(host: &Netns) -> Option<String> {
     let mut stream = connect(host, METRICS_ADDRESS).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n").unwrap();
     let response = std::io::read_to_string(stream).unwrap();

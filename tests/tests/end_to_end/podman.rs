@@ -117,6 +117,31 @@ test_cases! {
     #[ignore = "slow"] the_bridge_assigns_and_reuses_subnets: check_subnets("bridge"),
 }
 
+#[test]
+#[ignore = "slow"]
+fn containers_and_networks_have_access_rules() {
+    let podman = Podman::start("heddle");
+    podman.create_network("net", "-o 'acl=allow any to service:db'");
+    podman.run_container("db", "--network 'net:acl=deny any from cron'");
+    podman.run_container("api", "--network net");
+    podman.run_container("cron", "--network net");
+    assert_eq!(podman.fetch("api", "db"), "db");
+    for (client, server) in [("cron", "db"), ("db", "api")] {
+        podman
+            .host()
+            .error_of(&format!("podman exec {client} busybox timeout 1 wget -qO- {server}"));
+        podman.host().retry(&format!(
+            "heddle observe --recent --denied | grep '{client} *{server} *80/tcp'"
+        ));
+    }
+    assert_contains(
+        &podman
+            .host()
+            .error_of("podman run --rm --network 'net:acl=deny form api' busybox hostname"),
+        "`form`",
+    );
+}
+
 fn check_two_networks(driver: &'static str) {
     let podman = Podman::start(driver);
     podman.create_network("front", "");

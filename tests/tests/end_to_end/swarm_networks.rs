@@ -6,7 +6,7 @@ const CREATE: &str = "docker network create -d heddle:swarm --attachable";
 const ROUTER: &str = "192.0.2.1";
 
 /// A manager and a worker.
-fn start_swarm() -> Testbed<Lan<2>> {
+pub(super) fn start_swarm() -> Testbed<Lan<2>> {
     let testbed = Testbed::<Lan<2>>::lan();
     thread::scope(|scope| {
         for host in &testbed.hosts {

@@ -21,8 +21,21 @@ pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     write_peers(&mut page, snapshot);
     write_services(&mut page, snapshot);
     write_dns(&mut page, snapshot);
+    write_connection_log(&mut page, snapshot);
     write_cluster(&mut page, snapshot);
     page.into_text()
+}
+
+fn write_connection_log(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let samples =
+        snapshot.logged_connections.iter().map(|([network, direction, verdict], count)| {
+            ([("network", network.as_str()), ("direction", direction), ("verdict", verdict)], count)
+        });
+    let help = "Connections and denied DNS names of the endpoints that have rules or are observed.";
+    page.family("observed_connections_total", help, samples);
+    let help =
+        "Connections, denied packets and denied DNS names that the connection log has missed.";
+    page.add_value("observed_missed_total", help, snapshot.missed_connections);
 }
 
 fn write_process(page: &mut Page, snapshot: &MetricsSnapshot) {

@@ -47,6 +47,9 @@ pub(super) struct MetricsSnapshot {
     /// Connections, by protocol and state.
     pub(super) connections: BTreeMap<(&'static str, &'static str), usize>,
     pub(super) dns_queries: Questions,
+    /// The counts of the connection log, with their network, direction and verdict.
+    pub(super) logged_connections: Vec<([String; 3], u64)>,
+    pub(super) missed_connections: u64,
     /// Cached DNS responses, queries in flight, and containers with a DNS listener.
     pub(super) dns_gauges: [usize; 3],
     /// The cluster's members; empty if this host is not in a cluster.
@@ -97,6 +100,7 @@ impl Collector {
             ports::port_rows(&mut self.network_totals, model, switch.ports.iter().map(|(_, p)| p));
         snapshot.read_objects(daemon);
         snapshot.read_dataplane(switch);
+        snapshot.read_connection_log(switch);
         snapshot.cluster = cluster::View::of(daemon);
         let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
         let has_connections = switch.plane.entries_created()[0] > 0;
@@ -144,6 +148,18 @@ impl MetricsSnapshot {
         let rows = objects.by_ref().take(MAX_OBJECTS_PER_KIND).map(row).collect();
         self.omitted_counts.insert(kind, objects.count());
         rows
+    }
+
+    fn read_connection_log(&mut self, switch: &Switch) {
+        let log = switch.connection_log();
+        self.missed_connections = log.missed();
+        for (network, counts) in log.counts().iter().take(MAX_OBJECTS_PER_KIND) {
+            for (&(is_outgoing, verdict), count) in counts {
+                let direction = if is_outgoing { "out" } else { "in" };
+                self.logged_connections
+                    .push(([network.clone(), direction.to_owned(), verdict.to_string()], *count));
+            }
+        }
     }
 
     fn read_dataplane(&mut self, switch: &Switch) {

@@ -6,7 +6,7 @@ use cluster::{Backup, Recovered, Rotated};
 use daemon::hot_restart::Report;
 use daemon::{Kind, Migrated, Reloaded, SwarmServices, SwarmStatus};
 use diagnostics::explain::{Explanation, Question};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::operation::Operation;
 use super::schemas::{object_with_key, patch_schema, request, response, schema_ref, uint_schema};
@@ -31,6 +31,7 @@ pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
         swarm_routes(),
         process_routes(),
         diagnostics_routes(),
+        observe_routes(),
     ];
     topics
         .chain(KINDS.into_iter().flat_map(object_routes))
@@ -208,8 +209,38 @@ fn process_routes() -> Vec<Operation> {
     ]
 }
 
+fn text() -> Value {
+    json!({ "type": "string" })
+}
+
+fn observe_routes() -> Vec<Operation> {
+    let with_filter = |path, summary| {
+        Operation::new("get", path, summary)
+            .query("project", "A Compose project or a stack.", text())
+            .query("name", "A container, a service or an endpoint.", text())
+            .query(
+                "network",
+                "A network's name in its container engine, or else in heddle.",
+                text(),
+            )
+    };
+    vec![
+        with_filter("/v1/observe", "Get recent connections, and follow new ones.")
+            .query("port", "The responder's port.", uint_schema())
+            .query("denied", "Leave out what is allowed.", json!({ "type": "boolean" }))
+            .query(
+                "seconds",
+                "How long to follow. Default: until the client leaves.",
+                uint_schema(),
+            )
+            .streams(NDJSON_TYPE, response::<diagnostics::connections::LogLine>()),
+        with_filter("/v1/observe/summary", "Get the totals of the logged connections.")
+            .query("since", "Leave out what is older than this many seconds.", uint_schema())
+            .returns(response::<switch::access::log::Summary>()),
+    ]
+}
+
 fn diagnostics_routes() -> Vec<Operation> {
-    let text = || json!({ "type": "string" });
     let with_filter = |operation: Operation| {
         operation
             .query("filter", "Conditions that must all match, as for `heddle trace`.", text())

@@ -52,6 +52,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "delete endpoints/{e}",
     "delete networks/{n}",
     "get trace?count=0",
+    "get observe?seconds=0",
+    "get observe/summary",
     "get capture?port=all&count=0",
     "post reload",
     "post migrate-networks",

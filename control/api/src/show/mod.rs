@@ -37,7 +37,7 @@ pub use table::{Align, Table};
 /// Declares the topics of `heddle show`: for each, the enum variant, the module that holds its `View` and gives it its name, and its
 /// terminal formatter.
 macro_rules! topics {
-    ($($(#[$doc:meta])+ $topic:ident($module:ident) => $format:expr,)+) => {
+    ($($(#[$doc:meta])+ $topic:ident($module:ident::$view:ident) => $format:expr,)+) => {
         /// A topic of `heddle show`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Topic {
@@ -62,13 +62,13 @@ macro_rules! topics {
             /// If the body does not match the topic, as when client and daemon versions differ.
             pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
                 match self {
-                    $(Self::$topic => serde_json::from_value::<$module::View>(body).map($format),)+
+                    $(Self::$topic => serde_json::from_value::<$module::$view>(body).map($format),)+
                 }
             }
 
             pub(crate) fn schema(self, generator: SchemaGenerator) -> Schema {
                 match self {
-                    $(Self::$topic => generator.into_root_schema_for::<$module::View>(),)+
+                    $(Self::$topic => generator.into_root_schema_for::<$module::$view>(),)+
                 }
             }
         }
@@ -77,41 +77,41 @@ macro_rules! topics {
 
 topics! {
     /// Endpoints' ports.
-    Ports(ports) => |view| Counts(view.sorted().table()),
+    Ports(ports::View) => |view| Counts(view.sorted().table()),
     /// Networks.
-    Networks(networks) => |view| Text(view.table().to_string()),
+    Networks(networks::View) => |view| Text(view.table().to_string()),
     /// MAC addresses and their ports.
-    Fdb(fdb) => |view| Text(view.text()),
+    Fdb(fdb::View) => |view| Text(view.text()),
     /// IP-to-MAC bindings in overlay networks.
-    Neighbors(neighbors) => |view| Text(view.text()),
+    Neighbors(neighbors::View) => |view| Text(view.text()),
     /// Multicast group memberships.
-    Groups(groups) => |view| Text(view.text()),
+    Groups(groups::View) => |view| Text(view.text()),
     /// Access rules.
-    Rules(rules) => |view| Text(view.text()),
+    Rules(rules::Listing) => |view| Text(view.text()),
     /// Other hosts.
-    Peers(peers) => |view| Counts(view.table()),
+    Peers(peers::View) => |view| Counts(view.table()),
     /// Security associations with other hosts.
-    Sas(sas) => |view| Counts(view.table()),
+    Sas(sas::View) => |view| Counts(view.table()),
     /// This host's fingerprint, and the state of key negotiation with each peer.
-    Keys(keys) => |view| Text(view.text()),
+    Keys(keys::View) => |view| Text(view.text()),
     /// Cluster members.
-    Cluster(cluster) => |view| Text(view.table().to_string()),
+    Cluster(cluster::View) => |view| Text(view.table().to_string()),
     /// Services and their backends.
-    Services(services) => |view| Text(view.table().to_string()),
+    Services(services::View) => |view| Text(view.table().to_string()),
     /// The conntrack table.
-    Connections(connections) => |view| Text(view.text()),
+    Connections(connections::View) => |view| Text(view.text()),
     /// MAC addresses that were seen on two ports.
-    Duplicates(duplicates) => |view| Text(view.text()),
+    Duplicates(duplicates::View) => |view| Text(view.text()),
     /// DNS names and query counters.
-    Dns(dns) => |view| Text(view.text()),
+    Dns(dns::View) => |view| Text(view.text()),
     /// Drop counts by reason.
-    Drops(drops) => |view| Counts(view.table()),
+    Drops(drops::View) => |view| Counts(view.table()),
     /// All counters.
-    Counters(counters) => |view| Counts(view.table()),
+    Counters(counters::View) => |view| Counts(view.table()),
     /// The load of the worker threads.
-    Workers(workers) => |view| Counts(view.table()),
+    Workers(workers::View) => |view| Counts(view.table()),
     /// Flows that the kernel forwards.
-    Flows(flows) => |view| Text(view.text()),
+    Flows(flows::View) => |view| Text(view.text()),
 }
 
 impl Topic {

@@ -1,12 +1,36 @@
 //! `show rules`: the access rules (ACLs) of endpoints and networks, with hit counts.
 
-use model::check::unknown_names;
+use model::check::unknown_subjects;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
+use switch::access::Gap;
 
 use super::table::Table;
 
 /// The body of `/v1/rules`.
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
+pub(crate) struct Listing {
+    #[serde(flatten)]
+    view: View,
+    /// What the rules of containers do not confine.
+    #[serde(default)]
+    gaps: Vec<Gap>,
+}
+
+impl Listing {
+    pub(crate) fn of(switch: &Switch, limit: usize) -> Self {
+        Self { view: View::of(switch, limit), gaps: switch.confinement_gaps() }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let warnings = self.gaps.iter().map(|Gap { container, problem, fix, .. }| {
+            format!("\nwarning: {container}: {problem}; {fix}")
+        });
+        self.view.text() + &String::from_iter(warnings)
+    }
+}
+
+/// The rules of `/v1/rules`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
     /// Endpoint rules, by endpoint name and in rule order, followed by network rules.
@@ -50,25 +74,37 @@ impl View {
         let endpoint_acls = model.endpoints.values().filter_map(|endpoint| {
             let compiled = tables.port(endpoint.id).policy.as_ref()?.rules.as_deref()?;
             let spec = &endpoint.spec;
-            Some((endpoint.segment, &spec.network, Some(&spec.name), spec.acl.as_ref()?, compiled))
+            Some((
+                endpoint.segment,
+                &spec.network,
+                Some(&**endpoint),
+                model.endpoint_policy(&spec.name)?,
+                compiled,
+            ))
         });
         let network_acls = model.networks.values().filter_map(|network| {
             let compiled_acl = tables.rules.row(network.id.index())?.as_deref()?;
-            Some((network.id, &network.spec.name, None, network.spec.acl.as_ref()?, compiled_acl))
+            Some((
+                network.id,
+                &network.spec.name,
+                None,
+                model.network_policy(&network.spec.name)?,
+                compiled_acl,
+            ))
         });
         let mut view = Self { rules: Vec::new(), omitted: 0 };
-        for (segment, network, endpoint, acl, compiled) in endpoint_acls.chain(network_acls) {
+        for (segment, network, endpoint, policy, compiled) in endpoint_acls.chain(network_acls) {
+            let acl = policy.rules.as_deref().unwrap_or_default();
             let rows_left = limit - view.rules.len();
             view.omitted += acl.len().saturating_sub(rows_left);
             let rows = (1..).zip(acl.iter().zip(compiled.iter())).take(rows_left);
             view.rules.extend(rows.map(|(number, (rule, (_, hits)))| Row {
                 network: network.clone(),
-                endpoint: endpoint.cloned(),
+                endpoint: endpoint.map(|endpoint| endpoint.spec.name.clone()),
                 number,
                 rule: rule.to_string(),
                 hits,
-                unknown_names:
-                    unknown_names(model, segment, rule).into_iter().map(str::to_owned).collect(),
+                unknown_names: unknown_subjects(model, segment, endpoint, policy, rule),
             }));
         }
         view

@@ -22,6 +22,11 @@ impl PrivilegedHelper {
         thread.map(Self)
     }
 
+    /// Drops a value on a thread of its own, for one whose descriptors are slow to close.
+    pub fn drop_in_background(&self, value: impl Send + 'static) {
+        self.0.ask(Box::new(move || _ = std::thread::Builder::new().spawn(move || drop(value))));
+    }
+
     /// Runs `job` on the helper thread and waits for its result.
     pub fn ask<T: Send + 'static>(
         &self,

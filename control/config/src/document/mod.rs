@@ -144,6 +144,7 @@ impl Node {
         match &self.value {
             Value::Text(text) => format!("{:?}", text.chars().take(80).collect::<String>()),
             Value::Integer(_, text) => text.chars().take(80).collect(),
+            Value::Other(kind, text) if kind == text => text.clone(),
             Value::Other(kind, text) => format!("{kind} {text}").chars().take(80).collect(),
             Value::Boolean(value) => value.to_string(),
             Value::List(items) => format!("a list of {}", items.len()),

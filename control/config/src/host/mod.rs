@@ -102,6 +102,9 @@ keys! {
     /// Install the plug-in heddle:swarm in that engine, and [form the
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
+    /// Let the containers of the driver `heddle` [resolve the names of other
+    /// hosts](docker.md#dns-and-services) without `--dns`. `heddle setup` writes true.
+    cluster_dns: bool = BOOLEAN, default: false;
     /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup` writes,
     /// the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
     route_swarm_subnets: bool = BOOLEAN, default: true;
@@ -181,7 +184,12 @@ impl Host {
         // This only validates the key: `ConfigFile` has its value.
         Self::read_route_swarm_subnets(fields);
         Self::read_last_drop_is_policy(fields);
+        Self::read_cluster_dns(fields);
         host
+    }
+
+    pub(crate) fn read_cluster_dns(fields: &mut Fields<'_>) -> bool {
+        fields.get(HostKeys::cluster_dns)
     }
 
     pub(crate) fn read_route_swarm_subnets(fields: &mut Fields<'_>) -> bool {

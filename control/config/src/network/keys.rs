@@ -9,7 +9,6 @@ use dataplane::wire::vlan::Vid;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::acl::{RULE, Rule};
 use super::dns::DNS;
 use super::overlay::UnknownNeighbor;
 use super::parent::{Parent, ParentKind, Trunk};
@@ -21,6 +20,7 @@ use crate::document::values::{
     self, ADDRESS, BOOLEAN, DEVICE_NAME, DURATION, IP_PREFIX, MTU_OR_AUTO, NAME, ValueError,
 };
 use crate::document::{Format, Table, integer, keys, list, map, table};
+use crate::policy::{AccessRule, PolicyKeys, RULES, Scope};
 use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
@@ -148,8 +148,22 @@ keys! {
     /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the
     /// first match wins. They apply if none of the endpoint's own rules matches. If there are rules
     /// and none matches, the flow is denied.
-    acl: Rule = list(&RULE), json: network.acl.as_ref().map(text::strings);
+    acl: Vec<AccessRule> = list(&RULES), json: network.acl.as_ref().map(text::strings);
+    /// What [a plain name](policy.md#subjects) in these rules means. Docker's driver sets it.
+    acl_scope: Scope = Scope::FORMAT, default: "endpoint";
+    /// The default of its endpoints' `acl_audit`.
+    acl_audit: bool = BOOLEAN;
+    /// The default of its endpoints' `dns_filter`.
+    dns_filter: bool = BOOLEAN;
 }
+
+pub(super) const POLICY_KEYS: PolicyKeys = PolicyKeys {
+    acl: NetworkKeys::acl,
+    scope: NetworkKeys::acl_scope,
+    audit: NetworkKeys::acl_audit,
+    dns_filter: NetworkKeys::dns_filter,
+    is_endpoint: false,
+};
 
 const FIREWALL_MARK: Format<(u32, u32)> = Format::new(
     Shape::text(

@@ -1,6 +1,5 @@
 //! A network: a `[[network]]` table or an API body with the same keys.
 
-pub(crate) mod acl;
 pub(crate) mod dns;
 pub(crate) mod keys;
 pub(crate) mod mac;
@@ -15,7 +14,6 @@ use std::net::IpAddr;
 use dataplane::ids::Mtu;
 use ipnet::IpNet;
 
-use self::acl::Rule;
 use self::dns::Dns;
 use self::keys::NetworkKeys as Keys;
 use self::overlay::Overlay;
@@ -23,6 +21,8 @@ use self::parent::{Parent, ParentKind};
 use self::subnet::{Subnet, prefixes_overlap};
 use crate::document::report::{Kind, Problem};
 use crate::document::{Fields, Key, keywords, values};
+use crate::policy::Policy;
+use crate::policy::released::Rule;
 use crate::units::Interval;
 
 /// The minimum link MTU of IPv6 (RFC 8200, 5).
@@ -60,7 +60,8 @@ pub struct Network {
     pub multicast_snooping: bool,
     /// The DNS settings.
     pub dns: Dns,
-    /// The rules that apply if none of an endpoint's own rules matches; `None` allows everything.
+    /// The rules that apply if none of an endpoint's own rules matches; `None` allows everything. It is derived from the
+    /// [`Policy`], and allows less than one that is not [basic](Policy::is_basic).
     pub acl: Option<Vec<Rule>>,
 }
 
@@ -104,7 +105,7 @@ impl Network {
             mac_limit: fields.get(Keys::mac_limit),
             multicast_snooping: read_multicast_snooping(fields, parent.as_ref()),
             dns: fields.table(Keys::dns, |dns| Dns::read(dns, internal)).unwrap_or_default(),
-            acl: acl::read(fields, Keys::acl, false),
+            acl: Policy::read(fields, keys::POLICY_KEYS).to_acl(),
             name: name.unwrap_or_default(),
             driver: driver.unwrap_or(Driver::Bridge),
             parent,

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::Network;
 use super::keys::{NETWORK, NetworkKeys as Keys};
 use crate::document::{Fields, Node, Path, keywords};
+use crate::policy::Policy;
 
 /// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
@@ -26,6 +28,7 @@ pub struct Routing {
     accept_mark: Option<(u32, u32)>,
     docker_ports: bool,
     manage_devices: bool,
+    policy: Option<Arc<Policy>>,
 }
 
 /// How external hosts reach a network's endpoints.
@@ -70,6 +73,7 @@ impl Routing {
         accept_mark: None,
         docker_ports: false,
         manage_devices: true,
+        policy: None,
     };
 
     pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
@@ -136,7 +140,11 @@ impl Routing {
 
     /// Reads the NAT and gateway mode keys of a network table that has already passed [`Network::read`].
     pub(crate) fn from_node(node: &Node) -> Self {
-        Fields::read(node, Path::default(), &NETWORK, &mut Vec::new(), Self::read)
+        let read = |fields: &mut Fields<'_>| {
+            let policy = Policy::read(fields, super::keys::POLICY_KEYS);
+            Self { policy: (!policy.is_basic()).then(|| Arc::new(policy)), ..Self::read(fields) }
+        };
+        Fields::read(node, Path::default(), &NETWORK, &mut Vec::new(), read)
             .unwrap_or(Self::DEFAULT)
     }
 
@@ -159,7 +167,13 @@ impl Routing {
             accept_mark: fields.explicit(Keys::accept_mark),
             docker_ports: fields.get(Keys::docker_ports),
             manage_devices: fields.get(Keys::manage_devices),
+            policy: None,
         }
+    }
+
+    /// The policy of `network`, which must have been read from the same table.
+    pub fn policy(&self, network: &Network) -> Option<Arc<Policy>> {
+        self.policy.clone().or_else(|| Some(Arc::new(Policy::from_acl(network.acl.as_ref()?))))
     }
 
     /// The host's devices from which the targets of published ports are reached without NAT. `None` stands for all devices.
@@ -219,6 +233,9 @@ impl Routing {
             if mode != GatewayMode::Nat {
                 json[key] = mode.keyword().into();
             }
+        }
+        if let Some(policy) = &self.policy {
+            policy.add_to_json(json);
         }
         if !self.masquerade {
             json[Keys::masquerade.spec.name] = false.into();

@@ -11,8 +11,16 @@ use super::{Address, PORT_ADDRESS, Port};
 use crate::device::{Io, Netns};
 use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
 use crate::document::{Table, integer, keys, list, table};
-use crate::network::acl::{RULE, Rule};
+use crate::policy::{AccessRule, PolicyKeys, RULES, Scope};
 use crate::text;
+
+pub(super) const POLICY_KEYS: PolicyKeys = PolicyKeys {
+    acl: PortKeys::acl,
+    scope: PortKeys::acl_scope,
+    audit: PortKeys::acl_audit,
+    dns_filter: PortKeys::dns_filter,
+    is_endpoint: true,
+};
 
 keys! {
     /// The keys of `[[port]]`.
@@ -57,7 +65,14 @@ keys! {
     limits: Table = table(&LIMITS), json: port.limits.to_json();
     /// [Access rules](policy.md#access-rules) of the endpoint, at most 10000, each naming only the
     /// other end of a flow. The first match wins; the network's rules are checked next.
-    acl: Rule = list(&RULE), json: port.acl.as_ref().map(text::strings);
+    acl: Vec<AccessRule> = list(&RULES), json: port.acl.as_ref().map(text::strings);
+    /// What [a plain name](policy.md#subjects) in these rules means. The container plug-ins set it.
+    acl_scope: Scope = Scope::FORMAT, default: "endpoint";
+    /// Log what the rules would deny, and deny nothing. The default is the network's setting.
+    acl_audit: bool = BOOLEAN;
+    /// Forward only the DNS names that a [domain rule](policy.md#domains) allows. The default is the
+    /// network's setting, or else true if there is such a rule.
+    dns_filter: bool = BOOLEAN;
     /// DSCP set on the endpoint's outgoing packets, also between hosts. By default the endpoint's
     /// own marks are trusted.
     dscp: Option<Dscp> = DSCP, default: "trust", json: port.dscp.map(|dscp| dscp.0.number());

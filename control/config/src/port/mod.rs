@@ -1,5 +1,6 @@
 //! A port: a `[[port]]` table, or an endpoint in an API request.
 
+pub(crate) mod access;
 mod device;
 pub(crate) mod dscp;
 pub(crate) mod guest;
@@ -24,8 +25,9 @@ use self::limits::Limits;
 use self::mirror::Mirror;
 use crate::device::Device;
 use crate::document::{Fields, Format, values};
-use crate::network::acl::{self, Rule};
 use crate::network::subnet::Family;
+use crate::policy::Policy;
+use crate::policy::released::Rule;
 use crate::schema::shape::Shape;
 
 /// A port, with all defaults filled in that don't depend on other objects.
@@ -50,7 +52,8 @@ pub struct Port {
     pub aliases: Vec<String>,
     /// The rate limits.
     pub limits: Limits,
-    /// The endpoint's access rules; with `None`, only the network's apply.
+    /// The endpoint's access rules; with `None`, only the network's apply. It is derived from the [`Policy`], and allows
+    /// less than one that is not [basic](Policy::is_basic).
     pub acl: Option<Vec<Rule>>,
     /// The DSCP set on outgoing packets; `None` keeps the endpoint's marks.
     pub dscp: Option<Dscp>,
@@ -88,7 +91,7 @@ impl Port {
             mac: fields.explicit(Keys::mac),
             aliases: fields.list(Keys::aliases),
             limits: fields.table(Keys::limits, Limits::read).unwrap_or_default(),
-            acl: acl::read(fields, Keys::acl, true),
+            acl: Policy::read(fields, keys::POLICY_KEYS).to_acl(),
             dscp: fields.get(Keys::dscp),
             mirror: Mirror::read(fields),
             network: network?,

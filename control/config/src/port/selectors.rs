@@ -3,10 +3,11 @@
 use serde::Serialize;
 use serde_json::Value;
 
+use super::access::CONTAINER;
 use super::keys::PORT;
 use crate::container::is_label;
-use crate::document::values::{is_name, parse_string};
-use crate::document::{Fields, Format, Node, keys, list};
+use crate::document::values::{BOOLEAN, is_name, parse_string};
+use crate::document::{Fields, Format, Node, Table, keys, list, table};
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
@@ -14,21 +15,25 @@ use crate::schema::{KeySpec, Schema};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Selectors(Vec<String>);
 
-/// The keys of an endpoint in the API: those of `[[port]]`, and `selectors`.
+/// The keys of an endpoint in the API: those of `[[port]]`, and those that container plug-ins set.
 pub const ENDPOINT: Schema = Schema::new(PORT.title, &ENDPOINT_KEYS);
 
 keys! {
-    const SELECTORS: "selectors";
-    struct SelectorKeys for _selectors: Selectors;
+    const API_KEYS: "selectors";
+    struct ApiKeys for _selectors: Selectors;
 
     /// The labels by which [services](services.md#backends-by-alias) select the endpoint,
     /// each as `VALUE.KEY._label` or as a hash. Responses to read-only clients omit this key.
     selectors: String = list(&SELECTOR), default: [];
+    /// The endpoint's container, by which [access rules](policy.md#subjects) select it.
+    container: Table = table(&CONTAINER);
+    /// Whether `host.cluster_dns` applies to the container.
+    cluster_dns: bool = BOOLEAN, default: false;
 }
 
 impl Selectors {
     /// The key in an endpoint's API body.
-    pub const KEY: &str = SelectorKeys::selectors.spec.name;
+    pub const KEY: &str = ApiKeys::selectors.spec.name;
 
     /// Reads the selectors of an API body that has already passed [`Port::from_json`](super::Port::from_json).
     pub fn from_json(body: &Value) -> Self {
@@ -45,13 +50,15 @@ impl Selectors {
     }
 
     pub(crate) fn validate(fields: &mut Fields<'_>) {
-        fields.list(SelectorKeys::selectors);
+        fields.list(ApiKeys::selectors);
     }
 }
 
-const ENDPOINT_KEYS: [KeySpec; PORT.keys.len() + 1] = {
-    let mut keys = [SELECTORS.keys[0]; PORT.keys.len() + 1];
-    keys.split_at_mut(PORT.keys.len()).0.copy_from_slice(PORT.keys);
+const ENDPOINT_KEYS: [KeySpec; PORT.keys.len() + API_KEYS.keys.len()] = {
+    let mut keys = [API_KEYS.keys[0]; _];
+    let (port_keys, api_keys) = keys.split_at_mut(PORT.keys.len());
+    port_keys.copy_from_slice(PORT.keys);
+    api_keys.copy_from_slice(API_KEYS.keys);
     keys
 };
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::syntax::{HostPorts, PortRange, short_port};
 use crate::document::values::{self, AUTO, PORT_NUMBER, ValueError};
 use crate::document::{self, Fields, Format, Node, keys, keywords};
-use crate::network::acl;
+use crate::policy::rule;
 use crate::schema::shape::Shape;
 
 /// A port or port range on which a service listens at each of its addresses.
@@ -42,7 +42,7 @@ pub struct Published {
 }
 
 /// The protocols that have ports: TCP, UDP and SCTP.
-const PROTOCOLS: &[(&str, u8)] = acl::PROTOCOLS.split_at(3).0;
+const PROTOCOLS: &[(&str, u8)] = rule::PROTOCOLS.split_at(3).0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PublishMode {

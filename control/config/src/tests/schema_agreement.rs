@@ -19,6 +19,7 @@ const EXTRA_KEYS_CONFIG: &str = r#"
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
 swarm_setup = true
+cluster_dns = true
 route_swarm_subnets = false
 last_drop_is_policy = true
 crypto = "aws-lc"
@@ -66,6 +67,9 @@ driver  = "bridge"
 subnets = ["10.0.9.0/24"]
 dns     = { upstreams = ["192.0.2.53", "[2001:db8::53]:5353"], loopback = false }
 acl     = ["deny any from bare to web-1", "allow any"]
+acl_scope  = "endpoint"
+acl_audit  = true
+dns_filter = false
 
 [[network]]
 name    = "bare"
@@ -110,6 +114,9 @@ aliases = ["db"]
 address = "10.0.20.71"
 
 [[port]]
+acl_scope  = "container"
+acl_audit  = false
+dns_filter = true
 network = "web"
 name    = "web-1"
 kind    = "handover"

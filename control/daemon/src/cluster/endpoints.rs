@@ -141,6 +141,11 @@ impl Topology {
                 for (key, list) in list_fields.into_iter().filter(|(_, list)| *list != json!([])) {
                     body[key] = list;
                 }
+                if let Some(identity) =
+                    super::identities::find(&state.hosts.records[host], *vni, name)
+                {
+                    body[model::access::RemoteIdentity::KEY] = json!(identity);
+                }
                 Some(body)
             })
         };

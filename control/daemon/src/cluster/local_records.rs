@@ -62,6 +62,7 @@ pub(super) struct PublishedRecords {
     services: Map<String, Arc<Service>>,
     plugin_data: Map<DataKey, String>,
     host_items: Vec<Item>,
+    identities: super::identities::PublishedIdentities,
     /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
     moved_services: BTreeMap<String, (Item, Instant)>,
 }
@@ -70,6 +71,17 @@ impl PublishedRecords {
     /// Whether the record of a service that moved to the cluster is still waiting to be withdrawn.
     pub(super) fn has_pending_withdrawals(&self) -> bool {
         !self.moved_services.is_empty()
+    }
+
+    /// Updates the records for access rules, after [`Self::update`]. Returns whether they changed.
+    pub(super) fn update_identities<'r>(
+        &mut self,
+        model: &Model,
+        peers: impl Iterator<Item = &'r Records>,
+    ) -> bool {
+        let old_records = self.snapshot.records.clone();
+        self.identities.update(&mut self.snapshot.records, model, peers);
+        self.snapshot.records.changes(&old_records).next().is_some()
     }
 
     /// Updates the records from the model and the plugin data. Returns whether they changed.

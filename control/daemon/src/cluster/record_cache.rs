@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::ClusterSync;
 use super::endpoints::remotes_of;
 use super::hosts::GraceReason;
+use super::identities::{IDENTITY_TABLE, LABEL_TABLE};
 use crate::handoff::HandoffRecords;
 use crate::reconcile::LocalState;
 use crate::reconcile::records::TASK_TABLE;
@@ -86,9 +87,8 @@ impl ClusterSync {
                 removed => removed,
             };
         }
-        // Plugin data other than swarm tasks is not cached: it is valid only while the host that published it is alive.
-        let is_cacheable =
-            |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
+        // Plugin data other than swarm tasks and what access rules need is not cached: it is valid only while the host that published it is alive.
+        let is_cacheable = |item: &&Item| !matches!(item, Item::Data(record) if ![TASK_TABLE, IDENTITY_TABLE, LABEL_TABLE].contains(&&*record.table));
         let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
             let items = records.iter().filter(is_cacheable);
             HandoffRecords::new(host, items, remotes_of(local, host), false)

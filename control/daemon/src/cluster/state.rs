@@ -184,7 +184,9 @@ impl ClusterHooks for ClusterState {
         let is_first = self.published.is_none();
         let published = self.published.get_or_insert_default();
         let mac = host_mac(local.fingerprint());
-        if published.update(model, &local.plugin_data().records, mac) || is_first {
+        let has_changed = published.update(model, &local.plugin_data().records, mac);
+        let has_new_identities = published.update_identities(model, self.hosts.records.values());
+        if has_changed || has_new_identities || is_first {
             self.thread.tell(published.snapshot.clone());
             self.probes.set_joined_vnis(&published.snapshot.networks);
         }

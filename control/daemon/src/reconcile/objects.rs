@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use config::{Problem, Selectors, Step};
+use config::{Problem, Step};
 use model::store::Edit;
 use model::{Plan, Skipped, Stored};
 
@@ -28,12 +28,7 @@ impl LocalState {
             let edits = store_edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
             let plan = plan.map(|plan| plan.filter(|plan| !allocates_used_port(plan)));
-            let plan = plan.map(|plan| match &new {
-                Some(Stored::Endpoint(body)) => {
-                    plan?.with_selectors(key, Selectors::from_json(body))
-                }
-                _ => plan,
-            });
+            let plan = plan.map(|plan| with_body(plan?, &step, new.as_ref()));
             let result = plan
                 .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
             if let Ok(Some(())) = result {
@@ -72,7 +67,9 @@ impl LocalState {
             let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
                 continue;
             };
-            if let Ok(Some(step_plan)) = plan.next.step(&step, since_epoch()) {
+            if let Ok(Some(step_plan)) = plan.next.step(&step, since_epoch())
+                && let Some(step_plan) = with_body(step_plan, &step, new.as_ref())
+            {
                 plan.join(step_plan);
                 put_object(&mut self.objects, Kind::Remote, &key, new);
             } else {
@@ -152,6 +149,13 @@ impl LocalState {
     fn undo_validation(&mut self, step: Step) {
         let result = self.validator.step(&step.inverse());
         debug_assert!(result.is_ok(), "the previous objects had no conflict");
+    }
+}
+
+fn with_body(plan: Plan, step: &Step, new: Option<&Stored>) -> Option<Plan> {
+    match new {
+        Some(object) => plan.with_body(step, object.body()),
+        None => Some(plan),
     }
 }
 

@@ -108,6 +108,7 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
     postrouting
         .splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, networks, &snat_sets)));
     postrouting.splice(..0, marks::client_snat(setup, networks, &mut sets));
+    postrouting.splice(..0, published::identified_client_rules(networks));
     postrouting.extend(shared_link_snat(setup));
     postrouting.extend(unfiltered_snat(networks));
     // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.

@@ -1,6 +1,6 @@
 //! The nftables rules for published ports: DNAT, and the exceptions for clients that the userland proxy serves instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -150,6 +150,32 @@ impl PublishedRules {
             rule.if_in(Key::OriginalPort, &ports)
         }));
     }
+}
+
+/// Lets a network's endpoints keep their addresses at its published ports, where access rules need them. The pipeline returns the replies
+/// to the kernel. No other client may then arrive with an address of the network.
+pub(super) fn identified_client_rules(networks: &Networks) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for device in networks.on_link().filter(|device| device.identifies_clients && !device.is_bridge)
+    {
+        let targets =
+            networks.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to.ip());
+        let input = || Match::Input(device.name.clone());
+        for target in BTreeSet::from_iter(targets.filter(|target| device.contains(*target))) {
+            let target = to_prefix(target.into());
+            let conditions = [input(), Match::Status(status::DNAT), Match::Destination(target)];
+            rules.push(Rule::new(conditions, Action::Accept).unless(Match::Source(target)));
+        }
+        for gateway in &device.addresses {
+            let conditions = [
+                Match::Output(device.name.clone()),
+                Match::Status(status::DNAT),
+                Match::Source(to_prefix(gateway.trunc())),
+            ];
+            rules.push(Rule::new(conditions, Action::Snat(gateway.addr())).unless(input()));
+        }
+    }
+    rules
 }
 
 fn group_ports(networks: &Networks) -> BTreeMap<GroupKey, Group> {

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 
 use config::Rule;
 use config::container::is_label;
+use config::policy::{AccessRule, Policy, Subject};
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 
-use crate::{Model, Service};
+use crate::access::Member;
+use crate::{Endpoint, Model, Service};
 
 /// One warning for each configured key that no longer has any effect.
 pub fn obsolete_warnings(model: &Model) -> Vec<String> {
@@ -41,13 +43,15 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         }
     }
     let networks =
-        model.networks.values().map(|object| (object.id, &object.spec.name, &object.spec.acl));
+        model.networks.iter().map(|(name, object)| (object.id, name, model.network_policy(name)));
     let endpoints = model
         .endpoints
-        .values()
-        .map(|object| (object.segment, &object.spec.name, &object.spec.acl));
-    for (segment, owner, acl) in networks.chain(endpoints) {
-        warnings.extend(rule_warnings(model, (segment, owner), acl.as_deref().unwrap_or_default()));
+        .iter()
+        .map(|(name, object)| (object.segment, name, model.endpoint_policy(name)));
+    for (segment, owner, policy) in networks.chain(endpoints) {
+        if let Some(policy) = policy {
+            warnings.extend(policy_warnings(model, (segment, owner), policy));
+        }
     }
     for endpoint in model.endpoints.values() {
         let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
@@ -86,8 +90,20 @@ pub fn rule_warnings(
     (segment, owner): (SegmentId, &str),
     acl: &[Rule],
 ) -> Vec<String> {
-    let names: BTreeSet<&str> =
-        acl.iter().flat_map(|rule| unknown_names(model, segment, rule)).collect();
+    policy_warnings(model, (segment, owner), &Policy::from_acl(acl))
+}
+
+/// One warning for each name of a heddle object that a policy has and the model lacks. Containers cause none: they start in any order.
+pub fn policy_warnings(
+    model: &Model,
+    (segment, owner): (SegmentId, &str),
+    policy: &Policy,
+) -> Vec<String> {
+    let subjects = policy.subjects().filter(|subject| policy.selection(subject).is_none());
+    let unknown = subjects.filter(
+        |subject| matches!(subject, Subject::Name(name) if !is_known(model, segment, name)),
+    );
+    let names = BTreeSet::from_iter(unknown.map(Subject::to_string));
     let format_warning = |name| {
         format!(
             "nothing is named `{name}`: access rules of {owner} that refer to it match nothing yet"
@@ -98,12 +114,32 @@ pub fn rule_warnings(
 
 /// The names in a rule that match no network, and no endpoint or service of the segment.
 pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> Vec<&'r str> {
-    let is_known = |name: &str| {
-        model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
-            || model.services.get(name).is_some_and(|service| service.segment == segment)
-            || model.networks.contains_key(name)
+    rule.names().filter(|name| !is_known(model, segment, name)).collect()
+}
+
+/// The subjects of a rule of `policy` that name nothing. `owner` is the endpoint that has the policy, unless its network has.
+pub fn unknown_subjects(
+    model: &Model,
+    segment: SegmentId,
+    owner: Option<&Endpoint>,
+    policy: &Policy,
+    rule: &AccessRule,
+) -> Vec<String> {
+    let is_unknown = |subject: &&Subject| match (policy.selection(subject), subject) {
+        (Some(selection), _) => !model.members_of(segment).any(|member| {
+            let project = owner.map_or(member, |owner| Member::local(model, owner)).project();
+            member.matches(&selection, project) == Some(true)
+        }),
+        (None, Subject::Name(name)) => !is_known(model, segment, name),
+        _ => false,
     };
-    rule.names().filter(|name| !is_known(name)).collect()
+    rule.subjects().filter(is_unknown).map(Subject::to_string).collect()
+}
+
+fn is_known(model: &Model, segment: SegmentId, name: &str) -> bool {
+    model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
+        || model.services.get(name).is_some_and(|service| service.segment == segment)
+        || model.networks.contains_key(name)
 }
 
 fn backend_warning(

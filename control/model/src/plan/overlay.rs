@@ -34,6 +34,7 @@ impl Inventory {
     pub(crate) fn copy_remotes(&mut self, from: &Self) {
         self.remote_counts = from.remote_counts.clone();
         self.model.remotes = from.model.remotes.clone();
+        self.model.access_index.remotes = from.model.access_index.remotes.clone();
         self.model.whereabouts = from.model.whereabouts.clone();
         for (key, endpoint) in from.model.residents.iter() {
             self.model.whereabouts.remove_endpoint(*key, endpoint);
@@ -239,6 +240,7 @@ impl Planner<'_> {
             Some((key, old.cloned().unwrap_or_else(|| Arc::new(remote))))
         };
         self.next.model.remotes = desired.remotes.iter().filter_map(plan_remote).collect();
+        self.next.model.access_index.remotes = desired.identities.iter().cloned().collect();
         self.next.model.whereabouts = AddressIndex::from_remotes(&self.next.model.remotes);
         let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();
         for remote in self.next.model.remotes.values() {

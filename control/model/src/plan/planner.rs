@@ -86,6 +86,11 @@ impl<'a> Planner<'a> {
             self.plan_network(desired, *origin, spec, publishing_networks.contains(&*spec.name));
         }
         self.next.model.routings = Arc::new(desired.routings.clone());
+        for network in desired.networks() {
+            if let Some(policy) = self.next.model.routing(&network.name).policy(network) {
+                self.next.model.access_index.networks.insert(network.name.clone(), policy);
+            }
+        }
         let networks = &self.next.model.networks;
         let removed_names = self.next.ipam.networks().filter(|name| !networks.contains_key(*name));
         for name in removed_names.map(str::to_owned).collect::<Vec<_>>() {
@@ -147,6 +152,12 @@ impl<'a> Planner<'a> {
         }
         for (endpoint, selectors) in &desired.selectors {
             self.next.model.selector_index.set(endpoint, selectors.clone());
+        }
+    }
+
+    pub(super) fn plan_access(&mut self, desired: &Desired) {
+        for (endpoint, access) in &desired.access {
+            self.next.model.access_index.set(endpoint, access.clone());
         }
     }
 

@@ -15,6 +15,7 @@ use dataplane::ids::{PortId, SegmentId};
 
 use super::planner::Planner;
 use super::{published, service};
+use crate::access::{RemoteIdentity, remote_key};
 use crate::ipam::Lease;
 use crate::{Change, Endpoint, Inventory, Origin, Peer, Plan, PlanError, Remote, Service};
 
@@ -57,6 +58,37 @@ impl Inventory {
 }
 
 impl Plan {
+    /// Completes the incremental plan of `step` with the keys of the object's new `body` for which [`Step`] has no fields. Returns `None`
+    /// if a full plan is needed.
+    pub fn with_body(mut self, step: &Step, body: &serde_json::Value) -> Option<Self> {
+        let model = &mut self.next.model;
+        match step {
+            Step::Endpoint { new: Some(spec), .. } => {
+                let old_access = model.access().get(&spec.name).cloned();
+                model.access_index.set(&spec.name, config::Access::from_json(body));
+                if self.changes.is_empty() && model.access().get(&spec.name) != old_access.as_ref()
+                {
+                    let new = Arc::clone(model.endpoints.get(&spec.name)?);
+                    self.changes.push(Change::EndpointChanged { old: Arc::clone(&new), new });
+                }
+                self.with_selectors(&spec.name, Selectors::from_json(body))
+            }
+            Step::Remote { new: Some(spec), .. } => {
+                if let Some(identity) = RemoteIdentity::from_body(body) {
+                    model.access_index.remotes.insert(remote_key(spec), identity);
+                }
+                if self.changes.is_empty() {
+                    let network = model.networks.get(&spec.network)?;
+                    let new =
+                        Arc::clone(model.remotes.get(&(network.id, spec.station(&network.spec)))?);
+                    self.changes.push(Change::RemoteChanged { old: Arc::clone(&new), new });
+                }
+                Some(self)
+            }
+            _ => Some(self),
+        }
+    }
+
     /// Completes the incremental plan that adds or changes `endpoint` with its selectors. Returns `None` if a full plan is needed,
     /// because a service lists one of them.
     pub fn with_selectors(mut self, endpoint: &str, selectors: Selectors) -> Option<Self> {
@@ -175,6 +207,7 @@ impl Planner<'_> {
         let network = self.old.networks.get(&spec.network)?;
         let remote = model.remotes.remove(&(network.id, spec.station(&network.spec)))?;
         model.whereabouts.remove_remote(&remote);
+        model.access_index.remotes.remove(&remote_key(spec));
         // A guest that is prepared on this host keeps its addresses.
         let is_prepared = model.guest_with_mac(&spec.network, remote.mac).is_some();
         for address in remote.addresses.iter().filter(|_| !is_prepared) {

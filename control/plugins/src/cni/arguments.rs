@@ -1,4 +1,4 @@
-//! A container's static IP and MAC addresses, which a runtime passes in `runtimeConfig`, `args.cni` or `CNI_ARGS`.
+//! A container's static addresses and access rules, which a runtime passes in `runtimeConfig`, `args.cni` or `CNI_ARGS`.
 
 use std::net::IpAddr;
 
@@ -69,6 +69,19 @@ impl StaticAddresses {
         self.ips.append(&mut other.ips);
         Self { ips: self.ips, mac: self.mac.or(other.mac) }
     }
+}
+
+/// The endpoint's keys for the access rules in `args.heddle`, or else in `CNI_ARGS`. There, `HEDDLE_ACL` is repeated for each rule.
+pub(super) fn rule_keys(config: &Config, cni_args: &str) -> client::objects::Keys {
+    let args = config.others.get("args").and_then(|args| args.get("heddle"));
+    let options = crate::acl::OPTIONS.into_iter().filter_map(|key| {
+        let prefix = format!("HEDDLE_{}=", key.to_ascii_uppercase());
+        let values =
+            Vec::from_iter(cni_args.split(';').filter_map(|pair| pair.strip_prefix(&prefix)));
+        let from_environment = (!values.is_empty()).then(|| values.join(";").into());
+        Some((key, args.and_then(|args| args.get(key)).cloned().or(from_environment)?))
+    });
+    crate::acl::endpoint_keys(options, config::policy::Scope::Container)
 }
 
 #[cfg(test)]

@@ -106,18 +106,21 @@ impl Attachments {
     }
 
     /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
-    pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
+    pub(super) fn attach(&self, spec: &EndpointSpec<'_>, rules: &Keys) -> Result<Endpoint> {
         // First remove old published ports: their services remain if an administrator has deleted the endpoint.
         self.call(async |api| publish::unpublish(api, spec.name).await)?;
-        let result = self.call(async |api| match api.create_and_open_endpoint(spec).await {
+        let result = self.call(async |api| match api.create_endpoint_with(spec, rules).await {
             // A stale endpoint may have this name, for example from before a reboot.
             Err(client::Error::Rejected { status, .. }) if status.is_client_error() => {
                 remove_endpoint(api, spec.name).await?;
-                api.create_and_open_endpoint(spec).await
+                api.create_endpoint_with(spec, rules).await
             }
             result => result,
         });
-        let result = result.and_then(|opened| opened.map_err(|reason| Code::Heddle.error(reason)));
+        let result = result.and_then(|status| match status.waiting {
+            Some(reason) => Err(Code::Heddle.error(reason)),
+            None => Ok(status.endpoint),
+        });
         result.inspect_err(|_| _ = self.detach(spec.name))
     }
 

@@ -200,7 +200,8 @@ fn attach(
         ..EndpointSpec::default()
     };
     let spec = if request.uses_dhcp() { dhcp::without_addresses(spec, &derived_mac) } else { spec };
-    let endpoint = client.attach(&spec)?;
+    let endpoint =
+        client.attach(&spec, &super::arguments::rule_keys(&request.config, &cni_args))?;
     if is_shared {
         let record = (networks::RECORD_TABLE, name.as_str());
         client.call(async |api| {

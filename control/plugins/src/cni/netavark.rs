@@ -24,6 +24,7 @@ use super::error::{Code, Result};
 use super::ipam::{Ip, Route};
 use super::sandbox::Sandbox;
 use super::{pools, read_stdin, result};
+use crate::acl;
 use crate::network::{is_managed, security_keys};
 use create::create;
 use options::{Network, Settings};
@@ -136,7 +137,11 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
 
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let options = &container.network_options;
-    for option in options.options.iter().flat_map(BTreeMap::keys) {
+    let given = options.options.iter().flatten().map(|(key, value)| (key.as_str(), json!(value)));
+    let rules = acl::endpoint_keys(given, config::policy::Scope::Container);
+    for option in
+        options.options.iter().flat_map(BTreeMap::keys).filter(|key| !rules.contains_key(*key))
+    {
         tracing::warn!(option, "ignoring a container's option: it has no device on the host");
     }
     let settings = container.network.settings(api)?;
@@ -162,7 +167,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
         reuse: true,
         ..EndpointSpec::default()
     };
-    let endpoint = client.attach(&spec)?;
+    let endpoint = client.attach(&spec, &rules)?;
     drop(lock);
     if !host_ports.is_empty() {
         let netns = ports::netns_of(&client, &name)?.unwrap_or_default();

@@ -1,20 +1,23 @@
-//! Gives each endpoint the names of its container as aliases, and its labels as selectors.
+//! Gives each endpoint the names of its container as aliases, its labels as selectors, and its description for access rules.
 //! Docker does not pass them to a driver, so they come from the engine's events.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::time::Duration;
 
-use config::Selectors;
+use client::AsyncClient;
+use client::objects::Keys;
+use config::{Container, Selectors};
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::driver::{Driver, object_name};
 use super::engine::{Engine, EngineError, with_timeout};
-use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Image};
-use super::identity::{Evidence, Identity, Labels};
+use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Image, NetworkEndpoints};
+use super::identity::{self, Evidence, Identity, Labels};
 use super::services::SyncError;
+use super::tasks::ID_LEN as SWARM_ID_LEN;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
@@ -32,30 +35,50 @@ pub async fn container_names(socket: &Path) -> HashMap<String, String> {
     names
 }
 
-impl Driver {
-    /// Updates the aliases of all containers, and then of each one that is connected or renamed,
-    /// until the engine ends the stream.
-    pub(super) async fn sync_aliases(&self, engine: &Engine) -> Result<(), SyncError> {
+/// Describes the containers of some networks to the daemon.
+pub(super) struct Describer<'a> {
+    engine: &'a Engine,
+    /// The driver of local networks; `None` for those of a swarm, whose names the engine serves on all hosts.
+    driver: Option<&'a Driver>,
+    client: &'a AsyncClient,
+    /// Whether each swarm network of another driver is the ingress network, by ID.
+    is_ingress: HashMap<String, bool>,
+}
+
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+impl<'a> Describer<'a> {
+    pub(super) fn new(
+        engine: &'a Engine,
+        client: &'a AsyncClient,
+        driver: Option<&'a Driver>,
+    ) -> Self {
+        Self { engine, driver, client, is_ingress: HashMap::new() }
+    }
+
+    /// Describes all containers, and then each one that is connected or renamed, until the engine ends the stream.
+    pub(super) async fn run(mut self) -> Result<(), SyncError> {
         let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
-        let mut events = engine.events(&filters).await?;
-        let mut containers = engine.containers(&json!({})).await?;
-        let is_known = |network: &str| self.state.find(network).is_some();
+        let mut events = self.engine.events(&filters).await?;
+        let mut containers = self.engine.containers(&json!({})).await?;
         containers.retain(|container| {
-            container.network_settings.networks.values().any(|endpoint| is_known(&endpoint.network))
+            container
+                .network_settings
+                .networks
+                .values()
+                .any(|endpoint| self.has_network(&endpoint.network))
         });
         let mut ids: BTreeSet<_> = containers.into_iter().map(|container| container.id).collect();
         loop {
             for id in &ids {
-                let container: ContainerDetails =
-                    match engine.get_json(&format!("/containers/{id}/json")).await {
-                        // Skip a container that was removed after its event arrived.
-                        Err(EngineError::Rejected(_)) => continue,
-                        container => container?,
-                    };
-                self.update_container(engine, &container).await?;
+                match self.engine.get_json(&format!("/containers/{id}/json")).await {
+                    // The container was removed after its event.
+                    Err(EngineError::Rejected(_)) => {}
+                    container => self.update_container(id, &container?).await?,
+                }
             }
             let container_of = |Event { action, mut actor }| match &*action {
-                "connect" => actor.attributes.remove("container").filter(|_| is_known(&actor.id)),
+                "connect" => actor.attributes.remove("container"),
                 _ => Some(actor.id),
             };
             let Some(batch) = events.next_batch().await? else { return Ok(()) };
@@ -63,55 +86,152 @@ impl Driver {
         }
     }
 
+    fn has_network(&self, id: &str) -> bool {
+        self.driver.map_or(id.len() == SWARM_ID_LEN, |driver| driver.state.find(id).is_some())
+    }
+
     async fn update_container(
-        &self,
-        engine: &Engine,
+        &mut self,
+        id: &str,
         container: &ContainerDetails,
     ) -> Result<(), SyncError> {
-        let mut endpoints = Vec::from_iter(container.network_settings.networks.values());
-        endpoints.retain(|endpoint| self.state.find(&endpoint.network).is_some());
+        let networks = &container.network_settings.networks;
+        if !networks.values().any(|endpoint| self.has_network(&endpoint.network)) {
+            return Ok(());
+        }
+        let mut endpoints = Vec::new();
+        let mut foreign = Vec::new();
+        for (network, endpoint) in networks.iter().filter(|(_, endpoint)| !endpoint.id.is_empty()) {
+            match self.client.call(Method::GET, &endpoint_path(endpoint), None).await {
+                Ok(current) if self.has_network(&endpoint.network) => {
+                    endpoints.push((network, endpoint, current))
+                }
+                Ok(_) => {}
+                Err(error) if error.is_not_found() => foreign.push((network, endpoint)),
+                Err(error) => return Err(error.into()),
+            }
+        }
         if endpoints.is_empty() {
             return Ok(());
         }
-        let image_labels = image_labels(engine, container).await?;
-        for endpoint in endpoints {
-            match self.update_endpoint(container, endpoint, image_labels.as_ref()).await {
+        let image_labels = image_labels(self.engine, container).await?;
+        let mut description = self.describe_networks(id, &foreign).await?;
+        description.is_multihomed =
+            networks.keys().filter(|name| !description.swarm_networks.contains(name)).count() > 1;
+        description.dns = container
+            .host_config
+            .dns
+            .iter()
+            .flatten()
+            .filter_map(|text| text.parse().ok())
+            .collect();
+        if description.dns.is_empty() {
+            description.dns = self.engine.process().await.name_servers();
+        }
+        for (network, endpoint, current) in endpoints {
+            description.network = Some(network.clone());
+            let patch = self.patch(
+                container,
+                endpoint,
+                image_labels.as_ref(),
+                &current,
+                description.clone(),
+            );
+            if patch.iter().all(|(key, value)| current[key] == *value) {
+                continue;
+            }
+            match self
+                .client
+                .call(Method::PATCH, &endpoint_path(endpoint), Some(&patch.into()))
+                .await
+            {
                 Err(error) if error.is_not_found() => {}
                 Err(client::Error::Rejected { message, .. }) => {
-                    let name = object_name(&endpoint.id);
-                    tracing::warn!(name, "cannot set a container's aliases: {message}");
+                    tracing::warn!(
+                        name = object_name(&endpoint.id),
+                        "cannot set a container's aliases: {message}"
+                    );
                 }
-                result => result?,
+                result => _ = result?,
             }
         }
         Ok(())
     }
 
-    async fn update_endpoint(
+    /// Describes a container's devices in the networks of other drivers.
+    async fn describe_networks(
+        &mut self,
+        id: &str,
+        foreign: &[(&String, &ContainerEndpoint)],
+    ) -> Result<Container, EngineError> {
+        let mut description = Container::default();
+        for &(name, endpoint) in
+            foreign.iter().filter(|(_, endpoint)| !endpoint.mac_address.is_empty())
+        {
+            description.other_networks.insert(name.clone(), endpoint.mac_address.clone());
+            if endpoint.network.len() != SWARM_ID_LEN {
+                continue;
+            }
+            if !self.is_ingress.contains_key(&endpoint.network) {
+                let network: NetworkEndpoints =
+                    self.engine.get_json(&format!("/networks/{}", endpoint.network)).await?;
+                self.is_ingress.insert(endpoint.network.clone(), network.ingress);
+            }
+            if self.is_ingress[&endpoint.network] {
+                description.swarm_networks.push(name.clone());
+            }
+        }
+        // The engine does not list the gateway bridge among a container's networks. Only an overlay makes it add that.
+        if foreign.iter().any(|(_, endpoint)| endpoint.network.len() == SWARM_ID_LEN) {
+            let path = format!("/networks/{GATEWAY_BRIDGE}?scope=local");
+            let endpoint = match self.engine.get_json::<NetworkEndpoints>(&path).await {
+                Err(EngineError::Rejected(_)) => None,
+                bridge => bridge?.containers.remove(id),
+            };
+            if let Some(endpoint) = endpoint {
+                description.other_networks.insert(GATEWAY_BRIDGE.to_owned(), endpoint.mac_address);
+                description.swarm_networks.push(GATEWAY_BRIDGE.to_owned());
+            }
+        }
+        Ok(description)
+    }
+
+    /// The keys that an endpoint should have. `current` is its JSON.
+    fn patch(
         &self,
         container: &ContainerDetails,
         endpoint: &ContainerEndpoint,
         image_labels: Option<&Labels>,
-    ) -> Result<(), client::Error> {
-        let api = self.api().await;
-        let path = format!("/v1/endpoints/{}", object_name(&endpoint.id));
-        let current = api.call(Method::GET, &path, None).await?;
-        let earlier = Selectors::from_json(&current);
+        current: &Value,
+        mut description: Container,
+    ) -> Keys {
+        let earlier = Selectors::from_json(current);
         let evidence = match image_labels {
             Some(labels) => Evidence::ImageLabels(labels),
             None => Evidence::EarlierSelectors(earlier.as_slice()),
         };
         let Identity { aliases, selectors } = Identity::new(container, endpoint, evidence);
-        let patch = match current.get(Selectors::KEY) {
-            Some(_) => json!({ "aliases": aliases, Selectors::KEY: selectors }),
+        let mut patch = Keys::new();
+        if current.get(Selectors::KEY).is_none() {
             // A daemon before version 0.4.0 takes selectors among the aliases.
-            None => json!({ "aliases": ([aliases, selectors].concat()) }),
-        };
-        if ["aliases", Selectors::KEY].iter().any(|key| current[key] != patch[key]) {
-            api.call(Method::PATCH, &path, Some(&patch)).await?;
+            patch.insert("aliases".to_owned(), json!([aliases, selectors].concat()));
+            return patch;
         }
-        Ok(())
+        if let Some(names) = identity::names(container, evidence) {
+            description.names = names;
+            description.unconfirmed_labels = identity::unconfirmed_labels(container, &selectors);
+            patch.insert("container".to_owned(), description.to_json());
+        }
+        patch.insert(Selectors::KEY.to_owned(), json!(selectors));
+        if self.driver.is_some() {
+            patch.insert("aliases".to_owned(), json!(aliases));
+        }
+        patch
     }
+}
+
+fn endpoint_path(endpoint: &ContainerEndpoint) -> String {
+    format!("/v1/endpoints/{}", object_name(&endpoint.id))
 }
 
 /// The labels of a container's image; `None` if the engine no longer has the image.

@@ -1,6 +1,7 @@
 //! The endpoint methods of Docker's `NetworkDriver`: create, join and delete.
 
-use client::objects::{Endpoint, EndpointKind, EndpointSpec, Port, PortState};
+use client::objects::{Endpoint, EndpointKind, EndpointSpec, Keys, Port, PortState};
+use config::policy;
 use ipnet::IpNet;
 
 use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
@@ -35,6 +36,7 @@ impl Driver {
         }
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
+        let rules = self.rule_keys(request)?;
         let device = device_name(&request.endpoint);
         let spec = EndpointSpec {
             name: &name,
@@ -49,7 +51,7 @@ impl Driver {
         };
         let endpoint = match self.api().await.endpoint(&name).await? {
             Some(endpoint) => endpoint,
-            None => self.create_replacing_orphans(&spec, &nets, &entry).await?,
+            None => self.create_replacing_orphans(&spec, &rules, &nets, &entry).await?,
         };
         if let Some(ifname) = ifname::requested_name(request) {
             self.ifnames.borrow_mut().insert(name, ifname);
@@ -59,11 +61,30 @@ impl Driver {
         Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
     }
 
+    /// The endpoint's keys for the access rules in a container's driver options.
+    fn rule_keys(&self, request: &EndpointRequest) -> Result<Keys> {
+        let options = request.options.iter().flat_map(|options| &options.others);
+        let scope =
+            if self.scope == Scope::Swarm { policy::Scope::Task } else { policy::Scope::Container };
+        let keys = crate::acl::endpoint_keys(
+            options.map(|(key, value)| (key.as_str(), value.clone())),
+            scope,
+        );
+        let policy = config::Access::from_json(&keys.clone().into()).policy.unwrap_or_default();
+        let selects_containers =
+            policy.subjects().any(|subject| policy.selection(subject).is_some());
+        if selects_containers && self.scope == Scope::Local && self.engine.get().is_none() {
+            return Err(DriverError::RulesNeedEngine);
+        }
+        Ok(keys)
+    }
+
     /// Creates an endpoint. On failure, removes stale Docker endpoints that hold one of its addresses, and retries. An endpoint is stale if
     /// it is in no container, or if this Docker Engine is the network's only address allocator.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
+        rules: &Keys,
         nets: &[IpNet],
         entry: &Entry,
     ) -> Result<Endpoint> {
@@ -74,8 +95,8 @@ impl Driver {
             self.report_swarm_network(&entry.name).await;
         }
         let is_sole_user = entry.is_owned && self.state.docker_ids_using(&entry.name).is_empty();
-        let error = match self.api().await.create_endpoint(spec).await {
-            Ok(endpoint) => return Ok(endpoint),
+        let error = match self.api().await.create_endpoint_with(spec, rules).await {
+            Ok(status) => return Ok(status.endpoint),
             Err(error) => error,
         };
         let is_orphan = |port: &Port| {
@@ -95,7 +116,7 @@ impl Driver {
         for orphan in orphans {
             self.remove_endpoint(&orphan.name).await?;
         }
-        Ok(self.api().await.create_endpoint(spec).await?)
+        Ok(self.api().await.create_endpoint_with(spec, rules).await?.endpoint)
     }
 
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
@@ -112,7 +133,13 @@ impl Driver {
         let network = network.ok_or(DriverError::NetworkGone(name))?;
         // Records the container's namespace, so that a restarted daemon finds the device. The namespace may not exist yet.
         let name = object_name(&request.endpoint);
-        let endpoint = self.api().await.set_endpoint_netns(&name, &request.sandbox).await?;
+        let has_cluster_dns = self.is_in_daemon.get() && network.driver == "overlay";
+        let status =
+            self.api().await.join_endpoint(&name, &request.sandbox, has_cluster_dns).await?;
+        if let Some(reason) = status.unconfined {
+            return Err(DriverError::Unconfined(reason));
+        }
+        let endpoint = status.endpoint;
         if opens_routed_ports {
             self.open_routed_ports(request, &network).await?;
         }

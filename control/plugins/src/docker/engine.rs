@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 use super::activation::would_start_engine;
 use super::engine_objects::{Container, Event, Info, NetworkDetails, NodeState};
+use super::engine_process::EngineProcess;
 
 type Result<T, E = EngineError> = std::result::Result<T, E>;
 
@@ -106,6 +107,17 @@ impl Engine {
             Some(state) => NodeState::parse(state.to_str().unwrap_or_default()),
             None => self.get_json::<Info>("/info").await?.swarm.state(),
         })
+    }
+
+    /// The engine's process. With socket activation, the socket's peer is systemd, and the PID file beside it names the engine.
+    pub(super) async fn process(&self) -> EngineProcess {
+        let peer =
+            self.connect().await.map(|stream| EngineProcess::of(&stream)).unwrap_or_default();
+        if peer.is_running() {
+            peer
+        } else {
+            EngineProcess::of_pid_file(&self.socket.with_extension("pid"))
+        }
     }
 
     pub(super) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T> {

@@ -161,6 +161,8 @@ pub(super) struct NetworkDetails {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkEndpoints {
+    #[serde(default)]
+    pub(super) ingress: bool,
     /// Also those that are in no container.
     pub(super) containers: BTreeMap<String, ContainerEndpoint>,
 }
@@ -229,6 +231,7 @@ pub(super) struct ContainerEndpoint {
     pub(super) network: String,
     /// The endpoint's DNS aliases. Docker reports them when a container is inspected, but not in the list of containers.
     pub(super) aliases: Option<Vec<String>>,
+    pub(super) mac_address: String,
     pub(super) driver_opts: Option<BTreeMap<String, String>>,
 }
 
@@ -242,7 +245,15 @@ pub(super) struct ContainerDetails {
     /// Present if the engine's image store holds several platforms under one ID.
     pub(super) image_manifest_descriptor: Option<ManifestDescriptor>,
     pub(super) config: ContainerConfig,
+    #[serde(default)]
+    pub(super) host_config: HostConfig,
     pub(super) network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    pub(super) dns: Option<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]

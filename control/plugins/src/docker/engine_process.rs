@@ -21,11 +21,34 @@ pub(super) struct EngineProcess(i32);
 struct DaemonConfig {
     allow_direct_routing: bool,
     bridge_accept_fwmark: String,
+    dns: Vec<String>,
 }
 
 impl EngineProcess {
     pub(super) fn of(connection: &UnixStream) -> Self {
         Self(connection.peer_cred().ok().and_then(|peer| peer.pid()).unwrap_or(0))
+    }
+
+    pub(super) fn of_pid_file(path: &std::path::Path) -> Self {
+        Self(fs::read_to_string(path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0))
+    }
+
+    /// The name servers that the engine gives its containers in place of the host's.
+    pub(super) fn name_servers(self) -> Vec<std::net::IpAddr> {
+        let Some(arguments) = self.arguments() else { return Vec::new() };
+        let separate =
+            arguments.windows(2).filter(|pair| pair[0] == "--dns").map(|pair| pair[1].as_str());
+        let joined = arguments.iter().filter_map(|argument| argument.strip_prefix("--dns="));
+        let configured = self.config(&arguments).dns;
+        let values = separate.chain(joined).chain(configured.iter().map(String::as_str));
+        values.flat_map(|list| list.split(',')).filter_map(|text| text.parse().ok()).collect()
+    }
+
+    fn config(self, arguments: &[String]) -> DaemonConfig {
+        let path = flag_value(arguments, "--config-file").unwrap_or("/etc/docker/daemon.json");
+        let base = if path.starts_with('/') { "root" } else { "cwd" };
+        let text = fs::read(format!("/proc/{}/{base}/{path}", self.0)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
     }
 
     /// False for an unknown process too.
@@ -36,10 +59,7 @@ impl EngineProcess {
     /// The engine's settings for direct routing, from its flags and its configuration file, as keys of `[[network]]`.
     fn routing_keys(self) -> Option<Keys> {
         let arguments = self.arguments()?;
-        let path = flag_value(&arguments, "--config-file").unwrap_or("/etc/docker/daemon.json");
-        let base = if path.starts_with('/') { "root" } else { "cwd" };
-        let text = fs::read(format!("/proc/{}/{base}/{path}", self.0)).unwrap_or_default();
-        let config: DaemonConfig = serde_json::from_slice(&text).unwrap_or_default();
+        let config = self.config(&arguments);
         let allows_direct_routing = |argument: &String| {
             let (name, value) = argument.split_once('=').unwrap_or((argument, ""));
             name == "--allow-direct-routing" && flag(name, value) == Ok(true)

@@ -41,6 +41,14 @@ pub(super) enum DriverError {
     NameConflict(String),
     #[error("this node is not in heddle's cluster, so the task would be cut off: {0}")]
     NotEnrolled(String),
+    #[error(
+        "the rules name containers, which heddle learns from the engine: set `host.swarm` to the engine's socket"
+    )]
+    RulesNeedEngine,
+    #[error(
+        "the container's rules cannot be enforced: {0}. Domain rules and rules in a swarm need Docker Engine 28 or later"
+    )]
+    Unconfined(String),
     #[error("Docker network {0} is unknown to heddle")]
     UnknownNetwork(String),
     #[error("network `{0}` no longer exists in heddle")]

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use config::container::label_alias;
+use config::ContainerNames;
+use config::container::{MAX_LABELS, is_engine_name, label_alias};
 
 use super::engine_objects::{ContainerDetails, ContainerEndpoint};
 use super::options::ALIASES_OPTION;
@@ -76,6 +77,51 @@ impl Identity {
     }
 }
 
+/// The names by which access rules select a container. `None` if it claims a project, and nothing can confirm or refute that.
+pub(super) fn names(
+    container: &ContainerDetails,
+    evidence: Evidence<'_>,
+) -> Option<ContainerNames> {
+    let sources = LabelSources { labels: container.config.labels(), evidence };
+    let label = |key| sources.labels.get(key).filter(|value| is_engine_name(value));
+    let is_confirmed = |key| sources.is_own(key) || sources.is_set_by_orchestrator(key);
+    let lacks_image = matches!(evidence, Evidence::EarlierSelectors(_));
+    let mut names = ContainerNames::default();
+    names.name = container.name.trim_start_matches('/').to_owned();
+    // An image cannot choose its container's name, which the orchestrators derive from these labels.
+    let has_task_name = label(SWARM_TASK).is_some_and(|id| {
+        id.len() == super::tasks::ID_LEN && names.name.ends_with(&format!(".{id}"))
+    });
+    if let Some(service) = label(SWARM_SERVICE).filter(|_| has_task_name) {
+        let in_stack = label(STACK)
+            .and_then(|stack| Some((stack, service.strip_prefix(stack)?.strip_prefix('_')?)));
+        // A stack overrides its image's label, so an image can claim one only for a service outside any stack.
+        let in_stack = in_stack.filter(|(_, name)| !name.is_empty());
+        names.project = in_stack.map(|(stack, _)| stack.clone());
+        names.service = Some(in_stack.map_or(service.as_str(), |(_, name)| name).to_owned());
+    } else if let Some((project, service)) = label(COMPOSE_PROJECT).zip(label(COMPOSE_SERVICE)) {
+        let has_compose_name = names.name.starts_with(&format!("{project}-{service}-"));
+        if is_confirmed(COMPOSE_PROJECT) && is_confirmed(COMPOSE_SERVICE)
+            || lacks_image && has_compose_name
+        {
+            names.project = Some(project.clone());
+            names.service = Some(service.clone());
+        } else if lacks_image {
+            return None;
+        }
+    }
+    Some(names)
+}
+
+/// The selectors of a container's labels, other than the `confirmed` ones.
+pub(super) fn unconfirmed_labels(
+    container: &ContainerDetails,
+    confirmed: &[String],
+) -> Vec<String> {
+    let selectors = container.config.labels().iter().map(|(key, value)| label_alias(key, value));
+    selectors.filter(|selector| !confirmed.contains(selector)).take(MAX_LABELS).collect()
+}
+
 impl LabelSources<'_> {
     /// Whether the container has this label, and not from its image.
     fn is_own(&self, key: &str) -> bool {
@@ -114,8 +160,10 @@ fn valid_names(names: Vec<&str>) -> Vec<String> {
 
 /// The container label that lists additional DNS aliases, separated by commas.
 const ALIASES_LABEL: &str = "heddle.aliases";
-/// The maximum number of labels that become selectors. The first in key order are used.
-const MAX_LABELS: usize = 256;
+const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
+const SWARM_TASK: &str = "com.docker.swarm.task.id";
+const STACK: &str = "com.docker.stack.namespace";
 
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
@@ -133,7 +181,7 @@ const ORCHESTRATORS: [Orchestrator; 2] = [
             "com.docker.compose.config-hash",
             "com.docker.compose.container-number",
             COMPOSE_ONE_OFF,
-            "com.docker.compose.project",
+            COMPOSE_PROJECT,
             "com.docker.compose.project.config_files",
             "com.docker.compose.project.working_dir",
             COMPOSE_SERVICE,
@@ -141,12 +189,8 @@ const ORCHESTRATORS: [Orchestrator; 2] = [
         ],
     },
     Orchestrator {
-        markers: &["com.docker.swarm.task.id"],
-        labels: &[
-            "com.docker.swarm.node.id",
-            "com.docker.swarm.service.id",
-            "com.docker.swarm.service.name",
-        ],
+        markers: &[SWARM_TASK],
+        labels: &["com.docker.swarm.node.id", "com.docker.swarm.service.id", SWARM_SERVICE],
     },
 ];
 
@@ -184,6 +228,34 @@ mod tests {
         let selectors = counted_labels.iter().map(|(key, value)| label_alias(key, value));
         let aliases = aliases.iter().map(ToString::to_string);
         Identity { aliases: aliases.collect(), selectors: selectors.collect() }
+    }
+
+    #[test]
+    fn project_and_service_come_only_from_an_orchestrator() {
+        let names_of = |name: &str, image: Option<&str>, given: &str| {
+            let merged = labels(&format!("{} {given}", image.unwrap_or_default()));
+            let container = json!({ "Name": name, "Image": "", "Config": { "Labels": merged }, "NetworkSettings": { "Networks": {} } });
+            let image = image.map(labels);
+            let evidence =
+                image.as_ref().map_or(Evidence::EarlierSelectors(&[]), Evidence::ImageLabels);
+            let names = names(&serde_json::from_value(container).unwrap(), evidence)?;
+            Some(format!(
+                "{}/{}",
+                names.project.unwrap_or_default(),
+                names.service.unwrap_or_default()
+            ))
+        };
+        assert_eq!(names_of("/c", Some(BUILT_BY_COMPOSE), "").unwrap(), "/");
+        assert_eq!(names_of("/c", Some(BUILT_BY_COMPOSE), "+config-hash=1").unwrap(), "shop/api");
+        assert_eq!(names_of("/shop-api-1", None, BUILT_BY_COMPOSE).unwrap(), "shop/api");
+        assert_eq!(names_of("/c", None, BUILT_BY_COMPOSE), None);
+        let id = "t".repeat(25);
+        let task = format!("{SWARM_TASK}={id} {SWARM_SERVICE}=blog_db {STACK}=blog");
+        assert_eq!(
+            names_of(&format!("/blog_db.1.{id}"), Some(BUILT_BY_COMPOSE), &task).unwrap(),
+            "blog/db"
+        );
+        assert_eq!(names_of("/c", Some(&task), "").unwrap(), "/");
     }
 
     #[test]

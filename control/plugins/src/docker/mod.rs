@@ -192,8 +192,8 @@ async fn remove_leftovers(driver: Rc<Driver>) {
 async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
     let sync_aliases = async || {
-        tokio::try_join!(driver.sync_aliases(engine), driver.remove_unlisted_endpoints(engine))
-            .map(drop)
+        let describer = aliases::Describer::new(engine, driver.api().await, Some(&driver));
+        tokio::try_join!(describer.run(), driver.remove_unlisted_endpoints(engine)).map(drop)
     };
     let alias_task = tasks::retry_event_stream("read the names of containers", sync_aliases);
     tokio::join!(alias_task, driver.confirm_networks());

@@ -22,7 +22,9 @@ use crate::network::set_gateways;
 pub(super) enum OptionError {
     #[error("heddle has no option `{0}`; valid options: {all}", all = NETWORK_OPTIONS.map(|(key, _)| key).join(", "))]
     Unknown(String),
-    #[error("heddle has no option `{0}` for a container; the only one is `aliases`")]
+    #[error(
+        "heddle has no option `{0}` for a container; there are `acl`, `acl_audit`, `dns_filter` and `aliases`"
+    )]
     UnknownForContainer(String),
     #[error("option `{key}` must be {expected}, not `{found}`")]
     Invalid { key: String, expected: &'static str, found: String },
@@ -78,7 +80,7 @@ enum ValueType {
 }
 
 /// The network options, named as in `[[network]]`.
-const NETWORK_OPTIONS: [(&str, ValueType); 28] = [
+const NETWORK_OPTIONS: [(&str, ValueType); 32] = [
     ("name", ValueType::Text),
     ("driver", ValueType::Text),
     ("parent", ValueType::Text),
@@ -106,6 +108,10 @@ const NETWORK_OPTIONS: [(&str, ValueType); 28] = [
     ("gateway6", ValueType::List),
     ("ip_range", ValueType::List),
     ("reserved", ValueType::Table),
+    ("acl", ValueType::Text),
+    ("acl_scope", ValueType::Text),
+    ("acl_audit", ValueType::Flag),
+    ("dns_filter", ValueType::Flag),
     (PORT_OPTION, ValueType::Text),
 ];
 
@@ -314,6 +320,9 @@ pub(super) fn parse_options<'o>(
     if options.iter().any(|(option, _)| *option == "ipvlan_flag") {
         keys.entry("ipvlan").or_insert(true.into());
     }
+    if keys.contains_key("acl") {
+        keys.entry("acl_scope").or_insert("container".into());
+    }
     split_vlan(&mut keys, has_device);
     Ok(keys)
 }
@@ -343,9 +352,10 @@ pub(super) fn value_text(value: &Value) -> Cow<'_, str> {
 /// The DNS aliases in a container's `aliases` driver option. Options of other programs are ignored, as by Docker's drivers. One that
 /// resembles a key of `[[port]]` is an error.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
-    for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && *key != ALIASES_OPTION)
-    {
+    let is_known = |key: &str| key == ALIASES_OPTION || crate::acl::OPTIONS.contains(&key);
+    for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && !is_known(key)) {
         if config::PORT.has(key)
+            || crate::acl::is_misspelt(key)
             || key == "alias"
             || config::PORT.nearest(key) == Some(ALIASES_OPTION)
         {

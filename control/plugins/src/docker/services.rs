@@ -115,7 +115,12 @@ impl Watcher {
         let tasks = tasks::report_tasks(self.engine.clone(), self.client.clone());
         let service_changed = Notify::new();
         let events = notify_of_service_events(self.engine.clone(), &service_changed);
-        tokio::join!(self.sync_services(&service_changed), tasks, events);
+        let (engine, client) = (self.engine.clone(), self.client.clone());
+        let describe =
+            async move || super::aliases::Describer::new(&engine, &client, None).run().await;
+        let descriptions =
+            tasks::retry_event_stream("read the names of the swarm's containers", describe);
+        tokio::join!(self.sync_services(&service_changed), tasks, events, descriptions);
     }
 
     async fn sync_services(mut self, service_changed: &Notify) {

@@ -68,6 +68,9 @@ pub(super) fn normalize(options: &mut Options, has_ipv6_underlay: bool) -> Resul
         // The list has a VNI for each subnet, and heddle needs one for all.
         *list = text(list).split(',').next().unwrap_or_default().into();
     }
+    if options.contains_key("acl") {
+        options.entry("acl_scope".to_owned()).or_insert("task".into());
+    }
     let path_mtu = options.remove(MTU_KEY).map(|value| text(&value));
     if let Some(path_mtu) = path_mtu.filter(|mtu| mtu != "0" && !options.contains_key("mtu")) {
         let mtu = path_mtu.parse().ok().and_then(Mtu::new);

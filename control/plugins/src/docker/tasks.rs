@@ -20,7 +20,7 @@ use super::swarm_api::{self, Task, TaskState};
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// The length of the swarm's IDs.
-const ID_LEN: usize = 25;
+pub(super) const ID_LEN: usize = 25;
 /// How long a task drains after its stop signal. If the swarm has sent the signal, its managers have given notice by then. If an operator
 /// has and the task keeps running, it gets clients again.
 const SIGNAL_DRAIN_TIME: Duration = Duration::from_secs(15);

@@ -134,6 +134,15 @@ impl Request {
         message.to_vec().ok()
     }
 
+    /// Encodes the same question and flags with another ID and EDNS payload size.
+    pub(super) fn encode_as(&self, id: u16, max_payload: u16) -> Option<Vec<u8>> {
+        let mut request = self.clone();
+        request.metadata.id = id;
+        request.dnssec_ok = Some(self.wants_signatures());
+        request.max_response_len = max_payload.into();
+        request.encode()
+    }
+
     /// Encodes the response. If records do not fit, it sets TC, so that the client retries over
     /// TCP.
     pub fn respond(&self, response: Response) -> Vec<u8> {

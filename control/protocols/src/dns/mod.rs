@@ -10,6 +10,7 @@
 //! | ring of queries received at gateways | the host thread | the DNS thread |
 //! | ring of their responses | the DNS thread | the host thread |
 //! | channel of model changes | control | the DNS thread |
+//! | [`access`], under a lock | both | both |
 //! | [`Counters`] | the DNS thread | control |
 //!
 //! The data path never waits for it: a query that finds the ring full is a counted drop.
@@ -17,10 +18,12 @@
 //! [`Zones`] is the name index, [`answer()`] builds authoritative responses, and [`Forwarder`]
 //! tracks upstream queries. None of them has a socket or a clock.
 
+pub mod access;
 mod answer;
 mod cache;
 mod compression;
 pub(crate) mod connection_limit;
+mod engine_resolver;
 mod fair_queue;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -114,6 +117,8 @@ enum Command {
     Update(Vec<Change>, Box<Model>),
     /// Open all missing listeners, close the sockets of an earlier process that are left over, and then drop this sender.
     Listen(Sender<()>),
+    /// Open and close the listeners that access control asks for, and then drop this sender.
+    FollowAccess(Sender<()>),
     /// Stop reading at 127.0.0.11, handle the gateways' queued queries, and then drop this sender.
     Pause(Sender<()>),
     Resume,
@@ -126,6 +131,7 @@ pub struct DnsServer {
     waker: Arc<Bell>,
     thread: Option<JoinHandle<()>>,
     counters: Arc<Counters>,
+    access: access::DnsAccess,
 }
 
 impl DnsServer {
@@ -148,9 +154,11 @@ impl DnsServer {
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
         let journal_file = journal::open_file(&store)?;
+        let access = access::DnsAccess::default();
+        let thread_access = access.clone();
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
-            let listeners = NetnsListeners::new(store);
+            let listeners = NetnsListeners::new(store, thread_access);
             server::Server::new(
                 poll,
                 receiver,
@@ -162,7 +170,7 @@ impl DnsServer {
             )
             .run(&thread_waker, Instant::now());
         })?;
-        Ok((Self { commands, waker, thread: Some(thread), counters }, client_end))
+        Ok((Self { commands, waker, thread: Some(thread), counters, access }, client_end))
     }
 
     /// Sends configuration changes to the DNS thread. `model` is the state after the changes.
@@ -174,6 +182,18 @@ impl DnsServer {
     pub fn wait_for_listeners(&self) {
         let (sender, done) = channel();
         self.send_command(Command::Listen(sender));
+        let _ = done.recv();
+    }
+
+    /// The state of access control.
+    pub const fn access(&self) -> &access::DnsAccess {
+        &self.access
+    }
+
+    /// Waits until heddle answers in the containers of Docker Engine for which [access control](Self::access) asks that, or has failed to.
+    pub fn wait_for_interception(&self) {
+        let (sender, done) = channel();
+        self.send_command(Command::FollowAccess(sender));
         let _ = done.recv();
     }
 

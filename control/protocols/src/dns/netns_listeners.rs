@@ -1,8 +1,9 @@
 //! DNS listeners at 127.0.0.11, one per container namespace that has a heddle port. The DNS thread
 //! opens and closes them as containers come and go.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use base::descriptor_store::{DescriptorStore, Key, Kind};
@@ -14,6 +15,8 @@ use mio::Registry;
 use model::{Change, Endpoint};
 use netdev::netns::{self, Identity, Netns, identity_of};
 
+use super::access::DnsAccess;
+use super::engine_resolver::{self, EngineResolver};
 use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;
 
@@ -32,6 +35,11 @@ const MAX_OPENS_PER_SCAN: usize = 32;
 pub(super) struct NetnsListeners {
     /// For each namespace name or path, its endpoints and the network of each.
     endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
+    /// The same for Docker's containers. They have the engine's resolver, and get a listener only if `access` asks for one.
+    engine_endpoints: BTreeMap<String, BTreeMap<String, SegmentId>>,
+    access: DnsAccess,
+    /// Whether the last scan has had a namespace of `engine_endpoints` to look for.
+    intercepts_engines: bool,
     ids_by_netns: HashMap<Identity, usize>,
     /// The listeners by ID. IDs are never reused.
     listeners_by_id: HashMap<usize, NetnsListener>,
@@ -51,11 +59,51 @@ pub(super) struct NetnsListener {
     pub(super) scope: Vec<SegmentId>,
     /// Whether another process reads the sockets.
     pub(super) is_paused: bool,
+    /// The names or paths that its endpoints have for the namespace.
+    pub(super) paths: Vec<String>,
+    /// Whether the container is kept from the engine's resolver; `None` if an earlier process may have left it either way.
+    is_guarded: Option<bool>,
+    /// Whether the engine has answered a query for local names as only an upstream would.
+    pub(super) engine_forwards_signed: bool,
+}
+
+/// A namespace that should have a listener.
+#[derive(Default)]
+struct Wanted {
+    paths: Vec<String>,
+    scope: Vec<SegmentId>,
+    has_engine: bool,
 }
 
 impl NetnsListeners {
-    pub(super) fn new(store: DescriptorStore) -> Self {
-        Self { store, ..Self::default() }
+    pub(super) fn new(store: DescriptorStore, access: DnsAccess) -> Self {
+        Self { store, access, ..Self::default() }
+    }
+
+    pub(super) const fn access(&self) -> &DnsAccess {
+        &self.access
+    }
+
+    /// Makes the next scan apply a change of [`DnsAccess`].
+    pub(super) fn follow_access(&mut self) {
+        self.next_scan = Duration::ZERO;
+        self.intercepts_engines = true;
+    }
+
+    pub(super) fn engine(&self, number: usize) -> Option<&EngineResolver> {
+        self.find(number)?.sockets.engine.as_ref()
+    }
+
+    /// Stops asking a container's engine for local names, because it passes such queries upstream.
+    pub(super) fn distrust_engine(&mut self, number: usize) {
+        if let Some(listener) = self.listeners_by_id.get_mut(&number)
+            && !std::mem::replace(&mut listener.engine_forwards_signed, true)
+        {
+            tracing::warn!(
+                netns = listener.paths[0],
+                "Docker's resolver forwards signed queries, so this container gets only heddle's local names"
+            );
+        }
     }
 
     pub(super) fn apply(&mut self, change: &Change) {
@@ -70,13 +118,15 @@ impl NetnsListeners {
             Change::NetworkChanged { .. } => {}
             _ => return,
         }
-        self.next_scan = Duration::ZERO;
+        self.follow_access();
     }
 
     /// The time of the next scan; `None` without containers.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        (!self.endpoints_by_netns.is_empty() || !self.listeners_by_id.is_empty())
-            .then_some(self.next_scan)
+        (self.intercepts_engines
+            || !self.endpoints_by_netns.is_empty()
+            || !self.listeners_by_id.is_empty())
+        .then_some(self.next_scan)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -125,34 +175,36 @@ impl NetnsListeners {
         now: Duration,
     ) {
         let started_at = Instant::now();
-        let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
+        let candidates = self.candidates();
+        self.intercepts_engines = candidates.iter().any(|candidate| candidate.has_engine);
+        let paths = Vec::from_iter(candidates.iter().map(|candidate| candidate.paths[0].clone()));
         let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
         let all_netns_exist = netns_ids.iter().all(Result::is_ok);
-        let namespaces = self.existing_namespaces(netns_ids, zones);
-        for (id, number) in self.ids_by_netns.extract_if(|id, _| !namespaces.contains_key(id)) {
-            self.store.remove(&store_key(id));
-            if let Some(mut listener) = self.listeners_by_id.remove(&number) {
-                listener.sockets.deregister(registry);
-            }
-        }
+        let namespaces = self.existing_namespaces(candidates, netns_ids, zones);
+        self.close_unwanted(helper, &namespaces, registry);
         self.failed_at
             .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
         let mut opened_count = 0;
-        for (id, (netns, scope)) in namespaces {
+        for (id, wanted) in namespaces {
+            if !self.ids_by_netns.contains_key(&id) {
+                if let Some(sockets) = self
+                    .claim_sockets(id)
+                    .filter(|sockets| sockets.engine.is_some() == wanted.has_engine)
+                {
+                    self.add(id, sockets, self.is_paused, registry);
+                } else if opened_count < MAX_OPENS_PER_SCAN
+                    && let Some(sockets) = self.open_sockets(helper, id, &wanted, now)
+                {
+                    opened_count += 1;
+                    self.add(id, sockets, false, registry);
+                }
+            }
             if let Some(listener) =
                 self.ids_by_netns.get(&id).and_then(|n| self.listeners_by_id.get_mut(n))
             {
-                listener.scope = scope;
-            } else if let Some(sockets) = self.claim_sockets(id) {
-                self.add(
-                    NetnsListener { netns: id, sockets, scope, is_paused: self.is_paused },
-                    registry,
-                );
-            } else if opened_count < MAX_OPENS_PER_SCAN
-                && let Some(sockets) = self.open_sockets(helper, id, netns, now)
-            {
-                opened_count += 1;
-                self.add(NetnsListener { netns: id, sockets, scope, is_paused: false }, registry);
+                listener.scope = wanted.scope;
+                listener.paths = wanted.paths;
+                listener.update_guard(helper, &self.access);
             }
         }
         let pause = pause_after_scan(started_at.elapsed());
@@ -180,7 +232,62 @@ impl NetnsListeners {
         self.listeners_by_id.keys().copied()
     }
 
-    fn add(&mut self, mut listener: NetnsListener, registry: &Registry) {
+    /// One entry for each name or path of a namespace that should have a listener.
+    fn candidates(&self) -> Vec<Wanted> {
+        let access = self.access.lock();
+        let intercepted = self
+            .engine_endpoints
+            .iter()
+            .filter(|(_, endpoints)| endpoints.keys().any(|name| access.intercepts_engine(name)));
+        let entries = intercepted
+            .map(|entry| (entry, true))
+            .chain(self.endpoints_by_netns.iter().map(|entry| (entry, false)));
+        let wanted = entries.map(|((path, endpoints), has_engine)| Wanted {
+            paths: vec![path.clone()],
+            scope: endpoints.values().copied().collect(),
+            has_engine,
+        });
+        wanted.collect()
+    }
+
+    fn close_unwanted(
+        &mut self,
+        helper: &PrivilegedHelper,
+        namespaces: &HashMap<Identity, Wanted>,
+        registry: &Registry,
+    ) {
+        let is_unwanted = |_: &usize, listener: &mut NetnsListener| {
+            namespaces
+                .get(&listener.netns)
+                .is_none_or(|wanted| wanted.has_engine != listener.sockets.engine.is_some())
+        };
+        for (_, mut listener) in self.listeners_by_id.extract_if(is_unwanted) {
+            self.ids_by_netns.remove(&listener.netns);
+            self.store.remove(&store_key(listener.netns));
+            listener.sockets.deregister(registry);
+            listener.update_guard(helper, &self.access);
+            if listener.sockets.engine.is_some() {
+                helper.drop_in_background(listener.sockets);
+            }
+        }
+    }
+
+    fn add(
+        &mut self,
+        netns: Identity,
+        sockets: NetnsSockets,
+        is_paused: bool,
+        registry: &Registry,
+    ) {
+        let mut listener = NetnsListener {
+            netns,
+            sockets,
+            scope: Vec::new(),
+            is_paused,
+            paths: Vec::new(),
+            is_guarded: None,
+            engine_forwards_signed: false,
+        };
         self.last_id += 1;
         listener.sockets.register(registry, self.last_id);
         self.ids_by_netns.insert(listener.netns, self.last_id);
@@ -196,15 +303,17 @@ impl NetnsListeners {
         &mut self,
         helper: &PrivilegedHelper,
         id: Identity,
-        netns: String,
+        wanted: &Wanted,
         now: Duration,
     ) -> Option<NetnsSockets> {
         if self.failed_at.contains_key(&id) {
             return None;
         }
-        let path = netns.clone();
+        let netns = &wanted.paths[0];
+        let (path, has_engine) = (netns.clone(), wanted.has_engine);
         let open = || -> Result<_, OpenError> {
-            let sockets = helper.ask(move || NetnsSockets::open(&Netns::open(path)?))??;
+            let sockets =
+                helper.ask(move || NetnsSockets::open(&Netns::open(path)?, has_engine))??;
             self.store.insert(&store_key(id), &sockets.descriptors())?;
             Ok(sockets)
         };
@@ -212,55 +321,85 @@ impl NetnsListeners {
         if let Err(error) = &result {
             tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
             self.failed_at.insert(id, now);
+            self.access.lock().interceptions.insert(netns.clone(), Err(error.to_string()));
         }
         result.ok()
     }
 
     /// The container namespaces that exist now, each with its name or path and its networks. It excludes heddle's own namespace, and those
-    /// with a network that has `dns.loopback = false`.
+    /// with a network that has `dns.loopback = false`, unless a policy has to be enforced against the engine's resolver.
     fn existing_namespaces(
         &self,
+        candidates: Vec<Wanted>,
         identities: Vec<Result<Option<Identity>, netns::Error>>,
         zones: &Zones,
-    ) -> HashMap<Identity, (String, Vec<SegmentId>)> {
-        let mut namespaces: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
-        let mut disabled_ids = HashSet::new();
-        for ((path, endpoints), id) in self.endpoints_by_netns.iter().zip(identities) {
+    ) -> HashMap<Identity, Wanted> {
+        let mut namespaces: HashMap<Identity, Wanted> = HashMap::new();
+        for (candidate, id) in candidates.into_iter().zip(identities) {
             let Ok(Some(id)) = id else { continue };
-            let (_, scope) = namespaces.entry(id).or_insert_with(|| (path.clone(), Vec::new()));
-            for segment in endpoints.values() {
-                let Some(network) = zones.network(*segment) else { continue };
-                if !network.spec.dns.loopback {
-                    disabled_ids.insert(id);
-                }
-                if !scope.contains(segment) {
-                    scope.push(*segment);
-                }
-            }
+            let wanted = namespaces.entry(id).or_default();
+            wanted.paths.extend(candidate.paths);
+            wanted.scope.extend(
+                candidate.scope.into_iter().filter(|segment| zones.network(*segment).is_some()),
+            );
+            wanted.has_engine |= candidate.has_engine;
         }
-        namespaces.retain(|id, (_, scope)| !scope.is_empty() && !disabled_ids.contains(id));
-        let network_name =
-            |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
-        namespaces.values_mut().for_each(|(_, scope)| scope.sort_by_key(network_name));
+        let spec_of = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec);
+        namespaces.retain(|_, Wanted { paths, scope, has_engine }| {
+            scope.sort_by_key(|segment| spec_of(segment).map(|spec| &spec.name));
+            scope.dedup();
+            let is_enabled =
+                !scope.is_empty() && scope.iter().filter_map(spec_of).all(|spec| spec.dns.loopback);
+            is_enabled || *has_engine && self.access.lock().querier_in(&*paths).is_enforced
+        });
         namespaces
     }
 
+    fn endpoints_like(
+        &mut self,
+        endpoint: &Endpoint,
+    ) -> &mut BTreeMap<String, BTreeMap<String, SegmentId>> {
+        if endpoint.spec.device.is_an_engines() {
+            &mut self.engine_endpoints
+        } else {
+            &mut self.endpoints_by_netns
+        }
+    }
+
     fn add_endpoint(&mut self, endpoint: &Endpoint) {
-        // Skip devices that a container engine manages, because the engine runs its own resolver at 127.0.0.11.
-        let device = &endpoint.spec.device;
-        if let Some(netns) = device.netns().filter(|_| !device.is_an_engines()) {
-            let endpoints = self.endpoints_by_netns.entry(netns.to_string()).or_default();
+        if let Some(netns) = endpoint.spec.device.netns() {
+            let endpoints = self.endpoints_like(endpoint).entry(netns.to_string()).or_default();
             endpoints.insert(endpoint.spec.name.clone(), endpoint.segment);
         }
     }
 
     fn remove_endpoint(&mut self, endpoint: &Endpoint) {
         let Some(netns) = endpoint.spec.device.netns().map(ToString::to_string) else { return };
-        let Some(endpoints) = self.endpoints_by_netns.get_mut(&netns) else { return };
+        let namespaces = self.endpoints_like(endpoint);
+        let Some(endpoints) = namespaces.get_mut(&netns) else { return };
         endpoints.remove(&endpoint.spec.name);
         if endpoints.is_empty() {
-            self.endpoints_by_netns.remove(&netns);
+            namespaces.remove(&netns);
         }
+    }
+}
+
+impl NetnsListener {
+    /// Keeps the container from the engine's resolver if its policy needs that, and otherwise not.
+    fn update_guard(&mut self, helper: &PrivilegedHelper, access: &DnsAccess) {
+        let Some(engine) = &self.sockets.engine else { return };
+        let is_needed = access.lock().querier_in(&self.paths).is_enforced;
+        let mut result = Ok(());
+        if self.is_guarded != Some(is_needed) {
+            let path = self.paths[0].clone();
+            let relay = is_needed.then(|| engine.relay.as_fd().try_clone_to_owned()).transpose();
+            result = helper.ask(move || engine_resolver::set_guard(&path, relay?)).flatten();
+            self.is_guarded = result.is_ok().then_some(is_needed);
+        }
+        access
+            .lock()
+            .interceptions
+            .insert(self.paths[0].clone(), result.map_err(|error| error.to_string()));
     }
 }
 

@@ -6,7 +6,7 @@
 //! ones, its redirect overrides the old sockets.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Once;
 
@@ -16,11 +16,10 @@ use netdev::netns::{self, Netns};
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 
+use super::engine_resolver::{EngineResolver, RESOLVER_ADDRESS};
 use super::server::SocketKind;
 use crate::udp;
 
-/// The address of Docker's embedded resolver.
-const RESOLVER_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 const BACKLOG: i32 = 1024;
 /// The UDP receive buffer size (`SO_RCVBUF`) per container. The kernel's default of 208 KiB drops part of a burst of 200 queries.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
@@ -33,6 +32,8 @@ pub(super) struct NetnsSockets {
     /// The link of the redirect from port 53, and a raw socket that sends responses from that port. `None` if the sockets are bound to port 53
     /// directly.
     redirect: Option<(OwnedFd, OwnedFd)>,
+    /// Set in a container of Docker Engine.
+    pub(super) engine: Option<EngineResolver>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -45,10 +46,15 @@ pub(super) enum OpenError {
 
 impl NetnsSockets {
     /// Sets the namespace's `lo` up and opens the sockets. Needs the control thread's privileges.
-    pub(super) fn open(netns: &Netns) -> Result<Self, OpenError> {
+    pub(super) fn open(netns: &Netns, has_engine: bool) -> Result<Self, OpenError> {
         netns.set_loopback_up()?;
         Ok(netns.within(|| {
-            Self::open_with_redirect(netns).or_else(|cause| Self::open_on_port_53(&cause))
+            let sockets =
+                Self::open_with_redirect(netns).or_else(|cause| Self::open_on_port_53(&cause))?;
+            io::Result::Ok(Self {
+                engine: has_engine.then(EngineResolver::intercept).transpose()?,
+                ..sockets
+            })
         })??)
     }
 
@@ -57,16 +63,23 @@ impl NetnsSockets {
         let mut descriptors = descriptors.into_iter();
         let udp_socket = UdpSocket::from(descriptors.next()?);
         let listener = TcpListener::from(descriptors.next()?);
-        let redirect = descriptors.next().zip(descriptors.next());
-        let is_reachable =
-            redirect.is_some() || udp_socket.local_addr().ok()? == RESOLVER_ADDRESS.into();
-        is_reachable.then_some(Self { udp_socket, listener, redirect })
+        let has_port_53 = udp_socket.local_addr().ok()? == RESOLVER_ADDRESS.into();
+        let mut next_pair = || descriptors.next().zip(descriptors.next());
+        let redirect = if has_port_53 { None } else { Some(next_pair()?) };
+        let engine =
+            next_pair().map(|(relay, table)| EngineResolver::from_descriptors(relay, table));
+        Some(Self { udp_socket, listener, redirect, engine })
     }
 
     pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let redirect =
             self.redirect.iter().flat_map(|(link, raw_fd)| [link.as_fd(), raw_fd.as_fd()]);
-        [self.udp_socket.as_fd(), self.listener.as_fd()].into_iter().chain(redirect).collect()
+        let engine = self.engine.iter().flat_map(EngineResolver::descriptors);
+        [self.udp_socket.as_fd(), self.listener.as_fd()]
+            .into_iter()
+            .chain(redirect)
+            .chain(engine)
+            .collect()
     }
 
     /// Stops polling the sockets. Closing them does not, while another process has a copy.
@@ -74,13 +87,23 @@ impl NetnsSockets {
         // This fails only if the registration has failed.
         let _ = registry.deregister(&mut self.udp_socket);
         let _ = registry.deregister(&mut self.listener);
+        if let Some(engine) = &mut self.engine {
+            let _ = registry.deregister(&mut engine.relay);
+        }
     }
 
     /// Registers the sockets for polling, with tokens that encode the container's `number`.
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
         let [udp, tcp] =
             [SocketKind::Datagrams, SocketKind::Listener].map(|kind| kind.token(number));
-        let result = registry.register(&mut self.udp_socket, udp, Interest::READABLE);
+        let mut result = registry.register(&mut self.udp_socket, udp, Interest::READABLE);
+        if let Some(engine) = &mut self.engine {
+            result = result.and(registry.register(
+                &mut engine.relay,
+                SocketKind::Engine.token(number),
+                Interest::READABLE,
+            ));
+        }
         if let Err(error) =
             result.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
         {
@@ -124,7 +147,12 @@ impl NetnsSockets {
         let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
         let udp_socket = UdpSocket::from_std(udp.into());
-        Ok(Self { udp_socket, listener: TcpListener::from_std(tcp.into()), redirect: None })
+        Ok(Self {
+            udp_socket,
+            listener: TcpListener::from_std(tcp.into()),
+            redirect: None,
+            engine: None,
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! them, and delivers the responses.
 
 mod connections;
+mod engine;
 mod forwarding;
 mod held;
 mod recovery;
@@ -23,8 +24,11 @@ use hickory_proto::op::ResponseCode;
 use mio::{Events, Poll, Token};
 
 use self::connections::ClientConnection;
+use self::engine::EngineQueries;
 use self::held::HeldQueries;
+use super::access::{DnsAccess, Querier, Source, name_text};
 use super::answer::{answer, nxdomain};
+use super::engine_resolver::RELAY_ADDRESS;
 use super::fair_queue::FairQueue;
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
@@ -51,6 +55,10 @@ pub(super) struct Server {
     zones: Zones,
     gateway_queries: FairQueue<(SegmentId, IpAddr), GatewayMessage>,
     held: HeldQueries,
+    access: DnsAccess,
+    /// The sender of a [`Command::FollowAccess`] that has not completed.
+    access_waiter: Option<Sender<()>>,
+    engine_queries: EngineQueries,
     journal: Journal,
     listeners: NetnsListeners,
     /// The sender of a [`Command::Listen`] that has not completed.
@@ -82,6 +90,7 @@ pub(super) struct PendingRequest {
     journal_slot: Rc<OnceCell<Option<journal::Slot>>>,
     request: Request,
     recipient: Recipient,
+    querier: Querier,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +107,7 @@ pub(super) enum SocketKind {
     Listener = 1,
     Connection = 2,
     Upstream = 3,
+    Engine = 4,
 }
 
 impl Server {
@@ -122,6 +132,9 @@ impl Server {
             zones: Zones::default(),
             gateway_queries: FairQueue::default(),
             held: HeldQueries::default(),
+            access: listeners.access().clone(),
+            access_waiter: None,
+            engine_queries: EngineQueries::default(),
             journal: Journal::new(journal_file),
             listeners,
             listen_waiter: None,
@@ -176,6 +189,9 @@ impl Server {
         }
         has_work |= self.read_gateways(now);
         self.run_timers(now);
+        if !self.listeners.is_behind() {
+            self.access_waiter = None;
+        }
         if !self.listeners.is_behind()
             && let Some(_waiter) = self.listen_waiter.take()
         {
@@ -200,6 +216,10 @@ impl Server {
                 self.retry_held_queries(now);
             }
             Command::Listen(waiter) => self.listen_waiter = Some(waiter),
+            Command::FollowAccess(waiter) => {
+                self.listeners.follow_access();
+                self.access_waiter = Some(waiter);
+            }
             Command::Pause(_waiter) => {
                 _ = self.listeners.set_paused(true);
                 while self.read_gateways(now) {}
@@ -207,7 +227,7 @@ impl Server {
             }
             Command::Resume => {
                 // Polling is edge-triggered, so it does not report the queries that arrived during the pause.
-                let kinds = [SocketKind::Datagrams, SocketKind::Listener];
+                let kinds = [SocketKind::Datagrams, SocketKind::Listener, SocketKind::Engine];
                 let numbers = self.listeners.set_paused(false);
                 self.pending_tokens.extend(numbers.flat_map(|id| kinds.map(|kind| kind.token(id))));
                 self.recover_queries(now);
@@ -260,13 +280,23 @@ impl Server {
             self.listeners.scan(&self.helper, &self.zones, self.poll.registry(), now);
             self.expire_connections(now);
         }
+        if self.held.next_release.is_some_and(|due| due <= now) {
+            self.retry_held_queries(now);
+        }
+        self.expire_engine_queries(now);
         self.counters.cache_entries.store(self.forwarder.cache().len(), Relaxed);
         self.counters.in_flight.store(self.forwarder.under_way(), Relaxed);
         self.counters.listener_count.store(self.listeners.len(), Relaxed);
     }
 
     fn poll_timeout(&self, now: Duration) -> Option<Duration> {
-        let deadline = self.forwarder.due().into_iter().chain(self.listeners.next_deadline()).min();
+        let deadlines = [
+            self.forwarder.due(),
+            self.listeners.next_deadline(),
+            self.held.next_release,
+            self.engine_queries.next_expiry,
+        ];
+        let deadline = deadlines.into_iter().flatten().min();
         deadline.map(|due| due.saturating_sub(now))
     }
 
@@ -276,7 +306,12 @@ impl Server {
         }
         let is_paused = |id| self.listeners.find(id).is_some_and(|listener| listener.is_paused);
         let has_more = match SocketKind::from_token(token) {
-            (SocketKind::Datagrams | SocketKind::Listener, id) if is_paused(id) => false,
+            (SocketKind::Datagrams | SocketKind::Listener | SocketKind::Engine, id)
+                if is_paused(id) =>
+            {
+                false
+            }
+            (SocketKind::Engine, container) => self.read_engine(container, now),
             (SocketKind::Datagrams, container) => self.read_datagrams(container, now),
             (SocketKind::Listener, container) => self.accept(container, now),
             (SocketKind::Connection, connection) => self.read_connection(connection, now),
@@ -302,6 +337,10 @@ impl Server {
 
     fn handle_datagram(&mut self, number: usize, query: &[u8], client: SocketAddr, now: Duration) {
         let Some(container) = self.listeners.find(number) else { return };
+        // heddle's own query returns if the container has removed the engine's DNAT rules.
+        if container.sockets.engine.is_some() && client.ip() == RELAY_ADDRESS {
+            return self.counters.refused.add(1);
+        }
         let scope = container.scope.clone();
         let recipient = Recipient::Datagram(number, client);
         self.handle_query(query, &scope, ClientKey::Container(number), recipient, now);
@@ -337,20 +376,58 @@ impl Server {
                 return;
             }
         };
-        let query = PendingRequest { request, recipient, journal_slot: Rc::default() };
+        let query = PendingRequest {
+            request,
+            recipient,
+            journal_slot: Rc::default(),
+            querier: Querier::default(),
+        };
         self.resolve(query, scope, client, now);
     }
 
     fn resolve(
+        &mut self,
+        mut query: PendingRequest,
+        scope: &[SegmentId],
+        client: ClientKey,
+        now: Duration,
+    ) {
+        query.querier = match client {
+            ClientKey::Address(segment, address) => {
+                self.access.lock().querier_at(self.zones.model(), segment, address)
+            }
+            ClientKey::Container(number) => {
+                let Some(listener) = self.listeners.find(number) else {
+                    return self.counters.lost.add(1);
+                };
+                self.access.lock().querier_in(&listener.paths)
+            }
+        };
+        let engine_reach = match client {
+            ClientKey::Container(listener) => {
+                self.engine_reach(listener, &query, scope).map(|reach| (listener, reach))
+            }
+            ClientKey::Address(..) => None,
+        };
+        let uses_own_names = engine_reach.is_none() || query.querier.has_cluster_dns;
+        if uses_own_names && self.may_become_known(scope, &query.request)
+            || self.awaits_identity(&query, now)
+        {
+            return self.hold_query(query, scope, client);
+        }
+        match engine_reach {
+            Some((listener, reach)) => self.ask_engine(listener, query, reach, now),
+            None => self.resolve_without_engine(query, scope, client, now),
+        }
+    }
+
+    fn resolve_without_engine(
         &mut self,
         query: PendingRequest,
         scope: &[SegmentId],
         client: ClientKey,
         now: Duration,
     ) {
-        if self.may_become_known(scope, &query.request) {
-            return self.hold_query(query, scope, client);
-        }
         let PendingRequest { ref request, recipient, .. } = query;
         let local_response =
             answer(&self.zones, scope, &request.question, &mut || self.random.next());
@@ -359,16 +436,29 @@ impl Server {
             return self.reply(recipient, request.respond(response));
         }
         // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other error.
-        let Some(configured) = self.zones.upstreams(scope) else {
+        let Some(configured) = self.zones.upstreams(scope).filter(|_| self.check_name(&query))
+        else {
             self.counters.own.add(1);
             return self.reply(recipient, request.respond(nxdomain(&request.question.name)));
         };
-        let upstreams = configured.unwrap_or_else(|| self.default_upstreams(client, now));
+        let upstreams = self.container_upstreams(&query, scope, client).or(configured);
+        let upstreams = upstreams.unwrap_or_else(|| self.default_upstreams(client, now));
         if !request.wants_recursion() {
             self.counters.refused.add(1);
             return self.reply(recipient, request.respond(Response::of(ResponseCode::Refused)));
         }
         self.forward(upstreams, client, query, now);
+    }
+
+    /// Whether the querier's rules let a query be forwarded. Logs it if they forbid that, also in an audit.
+    fn check_name(&self, PendingRequest { request, querier, .. }: &PendingRequest) -> bool {
+        if querier.is_unrestricted() {
+            return true;
+        }
+        let name = &name_text(&request.question.name);
+        let mut access = self.access.lock();
+        access.log_if_denied(querier, name);
+        access.forwards(querier, name)
     }
 
     /// Completes a forwarded query: closes its upstream sockets and sends the response to the waiting clients.
@@ -379,7 +469,15 @@ impl Server {
     }
 
     fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        for PendingRequest { request, recipient, .. } in waiters {
+        for PendingRequest { request, recipient, querier, .. } in waiters {
+            if !querier.is_unrestricted() {
+                self.access.lock().record(
+                    &querier,
+                    &name_text(&request.question.name),
+                    response,
+                    Source::Upstream,
+                );
+            }
             self.reply(recipient, request.respond(response.clone()));
         }
         self.dns_channel.answers.ring();
@@ -406,16 +504,17 @@ impl Server {
 impl SocketKind {
     pub(super) fn token(self, number: usize) -> Token {
         // Token 0 is the waker's; socket numbers start at 1.
-        Token(number << 2 | self as usize)
+        Token(number << 3 | self as usize)
     }
 
     fn from_token(token: Token) -> (Self, usize) {
-        let kind = match token.0 & 3 {
+        let kind = match token.0 & 7 {
             0 => Self::Datagrams,
             1 => Self::Listener,
             2 => Self::Connection,
-            _ => Self::Upstream,
+            3 => Self::Upstream,
+            _ => Self::Engine,
         };
-        (kind, token.0 >> 2)
+        (kind, token.0 >> 3)
     }
 }

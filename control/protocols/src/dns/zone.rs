@@ -259,6 +259,14 @@ impl NameMatch<'_> {
         addresses
     }
 
+    /// Whether it has a service or an endpoint that this host's Docker Engine does not know.
+    pub(super) fn is_unknown_to_engine(&self) -> bool {
+        self.owners.iter().any(|owner| match owner {
+            NameOwner::Endpoint(endpoint) => !endpoint.spec.device.is_an_engines(),
+            NameOwner::Remote(_) | NameOwner::Service(_) => true,
+        })
+    }
+
     /// The SRV targets for a port of a service.
     pub fn servers(&self, port: u16, protocol: u8) -> Vec<SrvTarget> {
         let Some(service) = self.service() else { return Vec::new() };

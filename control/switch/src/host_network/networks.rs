@@ -30,6 +30,7 @@ pub(super) fn from_model(
             .addresses
             .extend(routes.gateway_ips(spec).filter(|_| uses_host_port || spec.bridge().is_some()));
         device.is_on_link = uses_host_port && !device.addresses.is_empty();
+        device.identifies_clients = model.identifies_clients(network.id);
         Some(device)
     };
     let mut networks = Networks::default();

@@ -24,7 +24,14 @@ impl Plane {
     pub(crate) fn recover_acl_flows(&mut self, ports: &Ports) {
         let [_, is_lost] = self.conntrack.tables.are_lost;
         let tables = self.tables();
-        for (id, port) in ports.iter().filter(|(id, _)| is_lost && acl::applies_to(&tables, **id)) {
+        let ids =
+            ports.iter().map(|(id, _)| *id).filter(|id| is_lost && acl::applies_to(&tables, *id));
+        self.track_open_connections(ports, &Vec::from_iter(ids));
+    }
+
+    /// Adds the open connections of these endpoints to the table of ACL flows.
+    pub(crate) fn track_open_connections(&mut self, ports: &Ports, ids: &[dataplane::ids::PortId]) {
+        for (id, port) in ids.iter().filter_map(|id| Some((id, ports.port(*id)?))) {
             for TcpConnection { client, server, .. } in connections_of(port) {
                 acl::track_open_connection(self.flows(), *id, [client, server], self.now().tick());
                 self.conntrack.tables.mark_recovered([false, true]);

@@ -147,6 +147,11 @@ impl Netlink {
         self.set("set the MTU of", index, LinkAttribute::Mtu(bytes))
     }
 
+    /// Sets a device's group, which it keeps when it moves to another namespace.
+    pub fn set_group(&mut self, index: u32, group: u32) -> Result<(), Error> {
+        self.set("set the group of", index, LinkAttribute::Group(group))
+    }
+
     /// Sets a device's alias.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use super::{BUCKET_LINES, Found, Lookup, Slot, State, Table, WAYS};
 
 /// A prediction of the table slot that holds a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hint(u32);
+pub struct Hint(pub(super) u32);
 
 impl Hint {
     /// No hint. No table has this many slots.

@@ -53,6 +53,7 @@ mod insert;
 mod kernel;
 #[cfg(all(test, loom))]
 mod loom_tests;
+mod meter;
 pub(crate) mod probe;
 pub(crate) mod return_path;
 pub mod snat;
@@ -70,6 +71,7 @@ use hash::{Hash, Key, Kind};
 pub use hint::Hint;
 pub use import::{LAYOUT_V2, lines_with_trailer};
 pub use insert::Inserted;
+pub use meter::Meter;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
 pub use witness::{Reads, Witness};
@@ -191,6 +193,7 @@ pub struct Table {
     private_locks: Option<SharedLines>,
     aborted_backends: ended::AbortedBackends,
     tracked_addresses: tracked::TrackedAddresses,
+    meters: std::sync::OnceLock<SharedLines>,
 }
 
 impl Table {
@@ -214,7 +217,15 @@ impl Table {
         let private_locks = (!has_locks).then(|| SharedLines::heap(lock_lines));
         let (key, (aborted_backends, tracked_addresses)) =
             (Key::new(header_word(notes::SEED)), Default::default());
-        Self { lines, buckets, key, private_locks, aborted_backends, tracked_addresses }
+        Self {
+            lines,
+            buckets,
+            key,
+            private_locks,
+            aborted_backends,
+            tracked_addresses,
+            meters: Default::default(),
+        }
     }
 
     /// Backs the table with huge pages: see [`SharedLines::collapse`].

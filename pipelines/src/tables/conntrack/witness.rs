@@ -17,6 +17,11 @@ pub struct Witness {
 impl Witness {
     /// The value for a lookup that found no entry. It never becomes stale.
     pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
+
+    #[inline(always)]
+    pub(crate) fn meter(self) -> super::Meter {
+        self.slot.into()
+    }
 }
 
 /// The number of a worker's lookups in one conntrack table, and the result of the last one.

@@ -1,17 +1,27 @@
 //! An endpoint's policy: its compiled ACL and its DSCP marking.
 
+mod classifier;
+mod condition;
+mod ranges;
+mod resolved;
+mod rule;
 mod rules;
 
 use std::sync::Arc;
 
 use crate::packet::class::Codepoint;
 
-pub use rules::{Direction, Flow, Ranges, Rule, Rules};
+pub use condition::{AddressSet, Condition, PublishedPorts, SharedSet};
+pub use ranges::Ranges;
+pub use resolved::ResolvedAddresses;
+pub use rule::{Direction, Flow, Rule};
+pub(crate) use rules::DomainTag;
+pub use rules::{Binding, Mode, Rules};
 
 /// An endpoint's ACL and DSCP marking.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policy {
-    /// The endpoint's ACL; `None` if only its network's rules apply.
+    /// The endpoint's ACL. It is `None` or has no rules if only its network's rules apply.
     pub rules: Option<Arc<Rules>>,
     /// The DSCP to set on the packets that the endpoint sends.
     pub marking: Option<Codepoint>,

@@ -52,7 +52,11 @@ pub(super) fn first_address(response: &[u8]) -> Option<String> {
 }
 
 /// Looks a name up with a connected socket, which accepts responses only from `server`.
-fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Option<String>> {
+pub(super) fn resolve_udp(
+    netns: &Netns,
+    server: SocketAddr,
+    name: &str,
+) -> io::Result<Option<String>> {
     let socket = netns.connect_udp(server, QUERY_TIMEOUT);
     socket.send(&query(name))?;
     let mut bytes = [0; 512];

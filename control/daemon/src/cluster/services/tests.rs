@@ -51,6 +51,7 @@ fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
 fn published_records(node: &TestDaemon) -> &Records {
     let mut from_scratch = PublishedRecords::default();
     from_scratch.update(node.model(), &Default::default(), Default::default());
+    from_scratch.update_identities(node.model(), node.daemon.cluster.state.hosts.records.values());
     let snapshot = &node.daemon.cluster.state.published.as_ref().unwrap().snapshot;
     assert_eq!(*snapshot, from_scratch.snapshot);
     &snapshot.records

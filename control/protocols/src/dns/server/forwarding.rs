@@ -29,6 +29,31 @@ impl Server {
         host_server.map(|server| server.upstreams(&resolvers)).unwrap_or(resolvers)
     }
 
+    /// The servers to which Docker Engine would forward a container's query in place of the host's. Those that only the container
+    /// reaches, or that are heddle itself, are left out.
+    pub(super) fn container_upstreams(
+        &self,
+        query: &PendingRequest,
+        scope: &[dataplane::ids::SegmentId],
+        client: ClientKey,
+    ) -> Option<Arc<[SocketAddr]>> {
+        let ClientKey::Container(_) = client else { return None };
+        let networks = scope.iter().filter_map(|segment| self.zones.network(*segment));
+        let gateways = Vec::from_iter(
+            networks.flat_map(|network| &network.spec.subnets).filter_map(|subnet| subnet.gateway),
+        );
+        let servers = query
+            .querier
+            .containers
+            .first()?
+            .dns
+            .iter()
+            .filter(|ip| !ip.is_loopback() && !gateways.contains(ip));
+        let upstreams: Arc<[_]> =
+            servers.map(|ip| SocketAddr::new(*ip, crate::dns::DNS_PORT)).collect();
+        (!upstreams.is_empty()).then_some(upstreams)
+    }
+
     /// Answers a query from the cache, or sends it upstream.
     pub(super) fn forward(
         &mut self,

@@ -1,8 +1,8 @@
 //! Queries that wait after a start, because their names may be in records that have not arrived from another host yet. Any answer would
-//! deny that the name exists.
+//! deny that the name exists. A new container's queries wait for its identity, so that its first connection is not dropped for lack of it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dataplane::ids::SegmentId;
 
@@ -16,6 +16,8 @@ use crate::dns::zone::TASKS_PREFIX;
 pub(super) struct HeldQueries {
     /// The VNIs of the networks whose records are awaited.
     pub(super) incomplete_vnis: BTreeSet<u32>,
+    /// When the wait of a new container ends.
+    pub(super) next_release: Option<Duration>,
     queries: FairQueue<ClientKey, (PendingRequest, Vec<SegmentId>)>,
 }
 
@@ -38,6 +40,17 @@ impl Server {
             && self.zones.find(scope, name).is_none()
     }
 
+    /// Whether a query has to wait for the identity of its container. If so, schedules the end of that wait.
+    pub(super) fn awaits_identity(&mut self, query: &PendingRequest, now: Duration) -> bool {
+        let remaining =
+            query.querier.held_until.and_then(|until| until.checked_duration_since(Instant::now()));
+        let Some(remaining) = remaining else { return false };
+        let release = now + remaining;
+        self.held.next_release =
+            Some(self.held.next_release.map_or(release, |other| other.min(release)));
+        true
+    }
+
     pub(super) fn hold_query(
         &mut self,
         query: PendingRequest,
@@ -52,6 +65,7 @@ impl Server {
 
     /// Resolves the held queries again, after a change of the names or of the awaited networks.
     pub(super) fn retry_held_queries(&mut self, now: Duration) {
+        self.held.next_release = None;
         let mut queries = std::mem::take(&mut self.held.queries);
         while let Some((client, (query, scope))) = queries.pop() {
             self.resolve(query, &scope, client, now);

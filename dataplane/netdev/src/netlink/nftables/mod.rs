@@ -54,6 +54,16 @@ impl Nftables {
         self.replace_in(ARP, table, sets)
     }
 
+    /// Creates a table that lasts until the last copy of the returned socket is closed (`NFT_TABLE_F_OWNER`, Linux 5.12).
+    pub fn create_owned(mut self, table: &Table) -> Result<std::os::fd::OwnedFd, Error> {
+        const OWNER: u32 = 2;
+        let attributes = [text(1, &table.name), super::netfilter::u32_attr(2, OWNER)].concat();
+        let mut messages = vec![Message::new(NEW_TABLE, INET, attributes)];
+        messages.extend(table.create_messages(INET, &[]));
+        self.commit(Context { operation: "create nftables table", device: &table.name }, messages)?;
+        Ok(self.0.socket)
+    }
+
     /// Removes a table of the `inet` family, if it exists.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
         self.remove_from(INET, table)

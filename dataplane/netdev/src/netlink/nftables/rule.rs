@@ -174,6 +174,21 @@ impl Rule {
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
+    /// A rule that exempts packets from conntrack, and so from NAT. Its chain must come before conntrack.
+    pub fn untracked(conditions: impl IntoIterator<Item = Match>) -> Self {
+        Self { action: vec![expression("notrack", &[])], ..Self::new(conditions, Action::Accept) }
+    }
+
+    /// Restricts the rule to packets whose input device, or else output device, is not in this device group.
+    #[must_use]
+    pub fn unless_device_group(mut self, is_input: bool, group: u32) -> Self {
+        const NFT_META_IIFGROUP: u32 = 21;
+        const NFT_META_OIFGROUP: u32 = 22;
+        let key = if is_input { NFT_META_IIFGROUP } else { NFT_META_OIFGROUP };
+        self.conditions.extend([load_meta(REG_1, key), cmp_expr(&group.to_ne_bytes(), false)]);
+        self
+    }
+
     /// Restricts the rule to packets whose `key` is in a named set.
     #[must_use]
     pub fn if_in(self, key: Key, set: &str) -> Self {

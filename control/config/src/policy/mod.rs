@@ -1,0 +1,184 @@
+//! The access policy of an endpoint or a network: the key `acl`, and the keys that say how its rules apply.
+
+mod domain;
+pub(crate) mod released;
+pub(crate) mod rule;
+mod subject;
+#[cfg(test)]
+mod tests;
+
+use serde_json::Value;
+
+use crate::document::report::{Kind, Problem};
+use crate::document::values::{self, ValueError};
+use crate::document::{Fields, Format, Key, keywords};
+use crate::schema::shape::Shape;
+use released::Rule;
+
+pub use domain::Domain;
+pub use rule::{AccessRule, RuleError, protocol_word};
+pub use subject::{Selection, Subject, Zone};
+
+/// The rules of one endpoint or network, with their settings. An endpoint takes a setting that is `None` from its network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Policy {
+    /// `acl`. The first rule that matches a flow decides.
+    pub rules: Option<Vec<AccessRule>>,
+    /// `acl_scope`.
+    pub scope: Scope,
+    /// `acl_audit`.
+    pub is_audit: Option<bool>,
+    /// `dns_filter`.
+    pub filters_dns: Option<bool>,
+}
+
+/// What a list of rules was written for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Scope {
+    /// A plain name is that of a heddle endpoint, service or network.
+    #[default]
+    Endpoint,
+    /// A plain name stands for `service:NAME`.
+    Container,
+    /// As `Container`, and the container's devices in the swarm's `ingress` and `docker_gwbridge` are closed.
+    Task,
+}
+
+keywords!(Scope { "endpoint" => Endpoint, "container" => Container, "task" => Task });
+
+/// The declarations of a policy's keys in `[[port]]` or `[[network]]`.
+pub(crate) struct PolicyKeys {
+    pub(crate) acl: Key<Vec<AccessRule>>,
+    pub(crate) scope: Key<Scope>,
+    pub(crate) audit: Key<bool>,
+    pub(crate) dns_filter: Key<bool>,
+    pub(crate) is_endpoint: bool,
+}
+
+impl Policy {
+    pub(crate) fn read(fields: &mut Fields<'_>, keys: PolicyKeys) -> Self {
+        let scope = fields.get(keys.scope);
+        let rules =
+            fields.has("acl").then(|| read_rules(fields, keys.acl, scope, keys.is_endpoint));
+        Self {
+            rules,
+            scope,
+            is_audit: fields.explicit(keys.audit),
+            filters_dns: fields.explicit(keys.dns_filter),
+        }
+    }
+
+    /// The policy of a [`Port`](crate::Port) or a [`Network`](crate::Network) that has only this `acl`.
+    pub fn from_acl(acl: &[Rule]) -> Self {
+        Self { rules: Some(acl.iter().map(AccessRule::from).collect()), ..Self::default() }
+    }
+
+    /// The `acl` of a [`Port`](crate::Port) or a [`Network`](crate::Network). Where [`Rule`] cannot express the policy, it allows less.
+    pub(crate) fn to_acl(&self) -> Option<Vec<Rule>> {
+        Some(self.rules.as_ref()?.iter().filter_map(Rule::at_most).collect())
+    }
+
+    /// Whether it uses only what version 0.3.0 had: addresses, and names of heddle's objects.
+    pub fn is_basic(&self) -> bool {
+        self.scope == Scope::Endpoint
+            && self.is_audit.is_none()
+            && self.filters_dns.is_none()
+            && self.subjects().all(Subject::is_basic)
+    }
+
+    /// The sources and destinations of all rules.
+    pub fn subjects(&self) -> impl Iterator<Item = &Subject> {
+        self.rules.iter().flatten().flat_map(AccessRule::subjects)
+    }
+
+    /// The containers that one of its subjects selects, if it is of that kind.
+    pub fn selection(&self, subject: &Subject) -> Option<Selection> {
+        match subject {
+            Subject::Containers(selection) => Some(selection.clone()),
+            Subject::Name(name) if self.scope != Scope::Endpoint => {
+                Some(Selection::Service { project: None, name: name.clone() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Writes its keys into the JSON of an endpoint or a network.
+    pub fn add_to_json(&self, json: &mut Value) {
+        if let Some(rules) = &self.rules {
+            json["acl"] = rules.iter().map(ToString::to_string).collect();
+        }
+        if self.scope != Scope::Endpoint {
+            json["acl_scope"] = self.scope.keyword().into();
+        }
+        if let Some(is_audit) = self.is_audit {
+            json["acl_audit"] = is_audit.into();
+        }
+        if let Some(filters_dns) = self.filters_dns {
+            json["dns_filter"] = filters_dns.into();
+        }
+    }
+}
+
+fn read_rules(
+    fields: &mut Fields<'_>,
+    key: Key<Vec<AccessRule>>,
+    scope: Scope,
+    is_endpoint: bool,
+) -> Vec<AccessRule> {
+    let mut rules = Vec::new();
+    let mut first_problem = None;
+    for (path, entry) in fields.list_with_paths(key) {
+        for rule in entry {
+            if first_problem.is_none()
+                && let Some((expected, advice)) = conflict(&rule, scope, is_endpoint)
+            {
+                let found = rule.to_string();
+                first_problem =
+                    Some(Problem::new(Kind::Conflict, path.clone(), found, expected, advice));
+            }
+            rules.push(rule);
+        }
+    }
+    fields.check_length("acl", rules.len(), MAX_RULES, " rules");
+    if let Some(problem) = first_problem {
+        fields.report(problem);
+    }
+    rules
+}
+
+/// What is expected in place of a rule that does not suit its list, and advice.
+fn conflict(rule: &AccessRule, scope: Scope, is_endpoint: bool) -> Option<(&'static str, String)> {
+    if is_endpoint && rule.from.is_some() && rule.to.is_some() {
+        let expected = "`from` or `to`, since the endpoint itself is the other end";
+        return Some((expected, "only a network's rules may have both".to_owned()));
+    }
+    if scope == Scope::Endpoint {
+        return None;
+    }
+    rule.subjects().find_map(|subject| match subject {
+        Subject::Name(name) if name.contains('.') => Some((
+            "an address, or a name without a dot",
+            format!("write `domain:{name}` for a domain, or `service:{name}` for a service"),
+        )),
+        _ => None,
+    })
+}
+
+const MAX_RULES: usize = 10_000;
+
+/// One entry of `acl`.
+pub(crate) const RULES: Format<Vec<AccessRule>> = Format::new(
+    Shape::text(
+        "an access rule",
+        "deny tcp to any port 25",
+        "^[\\s;]*([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])([\\s;][\\s\\S]*)?$",
+    ),
+    |node| {
+        let expected = "a rule such as \"deny tcp to any port 25\"";
+        let text: String = values::parse(node, expected)?;
+        AccessRule::parse_list(&text)
+            .map_err(|error| ValueError::bad_value(expected, error.to_string()))
+    },
+);

@@ -1,0 +1,225 @@
+//! Local and remote endpoints as the subjects of rules. A question about one has the answer `None` while that is not known yet.
+
+use std::net::IpAddr;
+
+use config::ContainerNames;
+use config::container::{self, is_label, label_alias};
+use config::policy::Selection;
+use config::service::BackendTarget;
+use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::wire::ipv6;
+
+use super::{RemoteIdentity, remote_key};
+use crate::{Endpoint, MacKey, Model, Remote, Service};
+
+/// An endpoint of a network, on any host.
+#[derive(Clone, Copy)]
+pub struct Member<'m> {
+    model: &'m Model,
+    name: &'m str,
+    aliases: &'m [String],
+    names: Option<&'m ContainerNames>,
+    place: Place<'m>,
+}
+
+#[derive(Clone, Copy)]
+enum Place<'m> {
+    Local(&'m Endpoint),
+    Remote(&'m Remote, Option<&'m RemoteIdentity>),
+}
+
+impl Model {
+    /// The local and remote endpoints of a segment.
+    pub fn members_of(&self, segment: SegmentId) -> impl Iterator<Item = Member<'_>> {
+        let start = (segment, MacAddr::default());
+        let locals = self.residents.from(&start).take_while(move |(key, _)| key.0 == segment);
+        let remotes = self.remotes.from(&start).take_while(move |(key, _)| key.0 == segment);
+        let locals = locals.map(|(_, endpoint)| Member::local(self, endpoint));
+        locals.chain(remotes.map(|(_, remote)| Member::remote(self, remote)))
+    }
+
+    /// The endpoint that has an address.
+    pub fn member_at(&self, segment: SegmentId, address: IpAddr) -> Option<Member<'_>> {
+        self.member((segment, self.resident(segment, &BackendTarget::Address(address, None))?.mac))
+    }
+
+    /// The endpoints behind a service, with those that drain.
+    pub fn backends_of<'m>(&'m self, service: &'m Service) -> impl Iterator<Item = Member<'m>> {
+        let segment = service.segment;
+        service
+            .targets()
+            .filter_map(move |target| self.member((segment, self.resident(segment, target)?.mac)))
+    }
+
+    fn member(&self, key: MacKey) -> Option<Member<'_>> {
+        match self.residents.get(&key) {
+            Some(endpoint) => Some(Member::local(self, endpoint)),
+            None => self.remotes.get(&key).map(|remote| Member::remote(self, remote)),
+        }
+    }
+}
+
+impl<'m> Member<'m> {
+    /// An endpoint of this host.
+    pub fn local(model: &'m Model, endpoint: &'m Endpoint) -> Self {
+        let spec = &endpoint.spec;
+        let names = model.container(&spec.name).map(|container| &container.names);
+        Self {
+            model,
+            name: &spec.name,
+            aliases: &spec.aliases,
+            names,
+            place: Place::Local(endpoint),
+        }
+    }
+
+    /// An endpoint of another host.
+    pub fn remote(model: &'m Model, remote: &'m Remote) -> Self {
+        let identity = model.access_index.remotes.get(&remote_key(&remote.spec)).map(AsRef::as_ref);
+        Self {
+            model,
+            name: remote.spec.name.as_deref().unwrap_or_default(),
+            aliases: &remote.spec.aliases,
+            names: identity.and_then(|identity: &RemoteIdentity| identity.names.as_ref()),
+            place: Place::Remote(remote, identity),
+        }
+    }
+
+    /// Whether its names are known. Docker Engine describes a container only after its start.
+    pub fn is_identified(&self) -> bool {
+        self.names.is_some() || !container::is_of_docker(self.name)
+    }
+
+    /// The names that its engine has reported.
+    pub const fn names(&self) -> Option<&'m ContainerNames> {
+        self.names
+    }
+
+    /// Its container's name, or else its own.
+    pub fn container_name(&self) -> &'m str {
+        match (self.names, self.aliases.first()) {
+            (Some(names), _) => &names.name,
+            (None, Some(alias)) if container::is_attachment(self.name) && !is_label(alias) => alias,
+            _ => self.name,
+        }
+    }
+
+    /// The name of its project, which is empty if it has none.
+    pub fn project(&self) -> Option<&'m str> {
+        let project = self.names.and_then(|names| names.project.as_deref());
+        self.is_identified().then(|| project.unwrap_or_default())
+    }
+
+    /// The peer that hosts it, if it is remote.
+    pub fn peer(&self) -> Option<&'m str> {
+        match self.place {
+            Place::Local(_) => None,
+            Place::Remote(remote, _) => Some(&remote.spec.peer),
+        }
+    }
+
+    /// Its addresses, with the link-local one.
+    pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
+        let (addresses, mac) = match self.place {
+            Place::Local(endpoint) => (&endpoint.addresses, endpoint.mac),
+            Place::Remote(remote, _) => (&remote.addresses, remote.mac),
+        };
+        addresses.iter().map(ipnet::IpNet::addr).chain([ipv6::link_local(mac).into()])
+    }
+
+    /// Whether it is selected by a rule of an endpoint whose [project](Self::project) is `own_project`.
+    pub fn matches(&self, selection: &Selection, own_project: Option<&str>) -> Option<bool> {
+        let project = self.project()?;
+        match selection {
+            Selection::Container(name) => Some(name.eq_ignore_ascii_case(self.container_name())),
+            Selection::Service { project: wanted, name } => {
+                let wanted = wanted.as_deref().or(own_project)?;
+                let service = self.names.and_then(|names| names.service.as_deref());
+                let is_service = wanted.eq_ignore_ascii_case(project)
+                    && service.is_some_and(|own| own.eq_ignore_ascii_case(name));
+                Some(is_service || wanted.is_empty() && self.is_called(name))
+            }
+            Selection::Labels(labels) => {
+                let answers = Vec::from_iter(
+                    labels.iter().map(|(key, value)| self.has_label(&label_alias(key, value))),
+                );
+                if answers.contains(&Some(false)) {
+                    return Some(false);
+                }
+                (!answers.contains(&None)).then_some(true)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether its container is in a further network.
+    pub fn has_other_networks(&self) -> bool {
+        match self.place {
+            Place::Remote(_, identity) => {
+                identity.is_some_and(|identity| identity.has_other_networks)
+            }
+            Place::Local(endpoint) => match self.model.container(self.name) {
+                Some(container) => container.is_multihomed,
+                None => self.model.in_same_netns(endpoint).nth(1).is_some(),
+            },
+        }
+    }
+
+    /// Whether its rules identify the clients of published ports by their addresses.
+    pub fn identifies_clients(&self) -> bool {
+        match self.place {
+            Place::Local(endpoint) => !self.model.effective_policy(endpoint).is_basic(),
+            Place::Remote(_, identity) => {
+                identity.is_some_and(|identity| identity.identifies_clients)
+            }
+        }
+    }
+
+    pub(super) fn has_labels(&self) -> bool {
+        !self.model.selectors_of(self.name).is_empty()
+            || self.aliases.iter().any(|alias| is_label(alias))
+    }
+
+    pub(super) fn has_label(&self, selector: &String) -> Option<bool> {
+        if !self.is_identified() {
+            return None;
+        }
+        match self.place {
+            _ if self.aliases.contains(selector) => Some(true),
+            Place::Local(_) if self.model.selectors_of(self.name).contains(selector) => Some(true),
+            Place::Local(_) => {
+                let unconfirmed = self
+                    .model
+                    .container(self.name)
+                    .map_or(&[][..], |container| &container.unconfirmed_labels);
+                (!unconfirmed.contains(selector) && unconfirmed.len() < container::MAX_LABELS)
+                    .then_some(false)
+            }
+            Place::Remote(_, Some(identity)) => identity.labels.get(selector).copied(),
+            Place::Remote(_, None) => Some(false),
+        }
+    }
+
+    /// Whether it has this name or alias, or is a backend of the heddle service with this name.
+    fn is_called(&self, name: &str) -> bool {
+        let aliases = self.aliases.iter().map(String::as_str);
+        if aliases
+            .chain([self.name, self.container_name()])
+            .any(|own| own.eq_ignore_ascii_case(name))
+        {
+            return true;
+        }
+        let segment = match self.place {
+            Place::Local(endpoint) => endpoint.segment,
+            Place::Remote(remote, _) => remote.segment,
+        };
+        let service = self.model.services.get(name).filter(|service| service.segment == segment);
+        service.into_iter().flat_map(|service| service.targets()).any(|target| match target {
+            BackendTarget::Endpoint(backend) => backend == self.name,
+            // A container's address may still be listed for its previous owner.
+            BackendTarget::Address(address, _) => {
+                self.names.is_none() && self.addresses().any(|own| own == *address)
+            }
+        })
+    }
+}

@@ -1,0 +1,177 @@
+//! The policies of endpoints and networks, and the containers that their rules select.
+
+mod effective;
+mod member;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base::cow_map::Map;
+use config::policy::{Policy, Subject};
+use config::{Access, Container, ContainerNames};
+use dataplane::ids::SegmentId;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{Endpoint, Model, Network};
+
+pub use effective::EffectivePolicy;
+pub use member::Member;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct AccessIndex {
+    /// By endpoint name, without those that have the default.
+    endpoints: Map<String, Access>,
+    /// The endpoints whose own policy is not basic.
+    extended: Map<String, ()>,
+    pub(crate) networks: Map<String, Arc<Policy>>,
+    /// By the names of the peer and of the endpoint.
+    pub(crate) remotes: Map<(String, String), Arc<RemoteIdentity>>,
+}
+
+/// What a host tells the other hosts of a network about one of its endpoints.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RemoteIdentity {
+    names: Option<ContainerNames>,
+    /// Whether it has each selector that a rule asks for. Other labels stay on its host, since they may hold secrets.
+    labels: BTreeMap<String, bool>,
+    identifies_clients: bool,
+    has_other_networks: bool,
+}
+
+impl RemoteIdentity {
+    /// Its key in the body of a remote that comes from the cluster.
+    pub const KEY: &str = "identity";
+
+    pub(crate) fn from_body(body: &Value) -> Option<Arc<Self>> {
+        Self::deserialize(body.get(Self::KEY)?).ok().map(Arc::new)
+    }
+}
+
+pub(crate) fn remote_key(remote: &config::Remote) -> (String, String) {
+    (remote.peer.clone(), remote.name.clone().unwrap_or_default())
+}
+
+impl AccessIndex {
+    pub(crate) fn set(&mut self, endpoint: &str, access: Access) {
+        if access.policy.as_ref().is_some_and(|policy| !policy.is_basic()) {
+            self.extended.insert(endpoint.to_owned(), ());
+        } else {
+            self.extended.remove(endpoint);
+        }
+        if access == Access::default() {
+            self.endpoints.remove(endpoint);
+        } else {
+            self.endpoints.insert(endpoint.to_owned(), access);
+        }
+    }
+
+    /// Gives an endpoint the policy of its field `acl`, for callers that have only a [`config::Port`].
+    pub(crate) fn set_from_port(&mut self, port: &config::Port) {
+        let mut access = Access::default();
+        access.policy = port.acl.as_deref().map(|acl| Arc::new(Policy::from_acl(acl)));
+        self.set(&port.name, access);
+    }
+}
+
+impl Model {
+    /// The policies and containers of the local endpoints that have any, by endpoint name.
+    pub fn access(&self) -> &Map<String, Access> {
+        &self.access_index.endpoints
+    }
+
+    /// The container of a local endpoint, if its engine has described it.
+    pub fn container(&self, endpoint: &str) -> Option<&Arc<Container>> {
+        self.access().get(endpoint)?.container.as_ref()
+    }
+
+    /// An endpoint's own policy.
+    pub fn endpoint_policy(&self, endpoint: &str) -> Option<&Arc<Policy>> {
+        self.access().get(endpoint)?.policy.as_ref()
+    }
+
+    /// A network's policy.
+    pub fn network_policy(&self, network: &str) -> Option<&Arc<Policy>> {
+        self.access_index.networks.get(network)
+    }
+
+    /// An endpoint's policy together with its network's.
+    pub fn effective_policy(&self, endpoint: &Endpoint) -> EffectivePolicy {
+        if endpoint.is_host_port() {
+            return EffectivePolicy::default();
+        }
+        EffectivePolicy {
+            endpoint: self.endpoint_policy(&endpoint.spec.name).cloned(),
+            network: self.network_policy(&endpoint.spec.network).cloned(),
+        }
+    }
+
+    /// The networks whose policy is not [basic](Policy::is_basic).
+    pub fn extended_networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+        let policies = self.access_index.networks.iter().filter(|(_, policy)| !policy.is_basic());
+        policies.filter_map(|(name, _)| self.networks.get(name))
+    }
+
+    /// The endpoints whose effective policy is not [basic](Policy::is_basic). Some may be repeated.
+    pub fn extended_endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
+        let by_network =
+            self.extended_networks().flat_map(|network| self.endpoints_of(&network.spec.name));
+        self.access_index
+            .extended
+            .keys()
+            .filter_map(|name| self.endpoints.get(name))
+            .chain(by_network)
+    }
+
+    /// Whether a backend of a published port in the network has rules that identify its clients by their addresses.
+    pub fn identifies_clients(&self, segment: SegmentId) -> bool {
+        if self.access_index.remotes.is_empty() && self.extended_endpoints().next().is_none() {
+            return false;
+        }
+        let services = self.services_of(segment).filter(|service| service.spec.is_published());
+        services
+            .flat_map(|service| self.backends_of(service))
+            .any(|backend| backend.identifies_clients())
+    }
+
+    /// The selectors in this host's rules, each with its network.
+    pub fn selectors_in_rules(&self) -> BTreeSet<(&str, String)> {
+        let mut selectors = BTreeSet::new();
+        for endpoint in self.extended_endpoints() {
+            for subject in self.effective_policy(endpoint).rules().flat_map(|rule| rule.subjects())
+            {
+                if let Subject::Containers(selection) = subject {
+                    selectors.extend(
+                        selection
+                            .selectors()
+                            .into_iter()
+                            .map(|selector| (&*endpoint.spec.network, selector)),
+                    );
+                }
+            }
+        }
+        selectors
+    }
+
+    /// Describes a local endpoint to other hosts, whose rules have these selectors. `None` if its record says all that is known.
+    pub fn identity_for_peers<'s>(
+        &self,
+        endpoint: &Endpoint,
+        selectors: impl Iterator<Item = &'s String>,
+    ) -> Option<RemoteIdentity> {
+        let member = Member::local(self, endpoint);
+        if member.names().is_none() && !member.identifies_clients() && !member.has_labels() {
+            return None;
+        }
+        Some(RemoteIdentity {
+            names: member.names().cloned(),
+            labels: selectors
+                .filter_map(|selector| Some((selector.clone(), member.has_label(selector)?)))
+                .collect(),
+            identifies_clients: member.identifies_clients(),
+            has_other_networks: member.has_other_networks(),
+        })
+    }
+}

@@ -1,0 +1,355 @@
+//! Access control in DNS: which names an endpoint may resolve, and which addresses it has been given.
+//!
+//! The control thread sets an endpoint's policy before the endpoint can send, and the DNS thread reads it for every query. They share
+//! a lock, which no worker takes.
+
+mod answers;
+mod journal;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::clock::since_epoch;
+use config::Container;
+use dataplane::ids::SegmentId;
+use model::access::{EffectivePolicy, Member};
+use model::{Endpoint, Model};
+use pipelines::tables::policy::ResolvedAddresses;
+
+use super::message::Response;
+use answers::Answers;
+
+/// The endpoints whose queries are filtered or recorded. A clone refers to the same state.
+#[derive(Clone, Default)]
+pub struct DnsAccess(Arc<Mutex<Registry>>);
+
+/// A query for a name that an endpoint's rules do not allow.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DeniedName {
+    /// The endpoint's name.
+    pub endpoint: String,
+    /// The name, with other characters than those of a domain escaped.
+    pub name: String,
+    /// The time since the Unix epoch.
+    pub time: Duration,
+}
+
+/// The state behind [`DnsAccess`].
+#[derive(Default)]
+pub struct Registry {
+    clients: BTreeMap<String, Client>,
+    by_address: HashMap<(SegmentId, IpAddr), String>,
+    by_netns: HashMap<String, BTreeSet<String>>,
+    /// The outcome of the last attempt to take over the engine's resolver, by the path of the namespace.
+    pub(super) interceptions: HashMap<String, Result<(), String>>,
+    directory: Option<PathBuf>,
+    denied_names: Vec<DeniedName>,
+    missed_names: u64,
+}
+
+struct Client {
+    segment: SegmentId,
+    addresses: Vec<IpAddr>,
+    netns: Option<String>,
+    policy: EffectivePolicy,
+    container: Option<Arc<Container>>,
+    intercepts_engine: bool,
+    has_cluster_dns: bool,
+    /// Until when its queries wait for its identity.
+    held_until: Option<Instant>,
+    /// Its share of `denied_names`.
+    denied_count: usize,
+    answers: Answers,
+}
+
+/// The endpoints of one container that the registry has, and what they ask of DNS together.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Querier {
+    endpoints: Vec<String>,
+    /// Set for an unknown source, which may be a filtered endpoint in a network without anti-spoofing.
+    is_suspect: bool,
+    pub(super) is_enforced: bool,
+    pub(super) has_cluster_dns: bool,
+    pub(super) held_until: Option<Instant>,
+    pub(super) containers: Vec<Arc<Container>>,
+}
+
+/// Where a response comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Upstream,
+    /// It has passed the container's `lo`, where the container can forge it.
+    Engine,
+}
+
+impl DnsAccess {
+    /// Gives access to the state. Queries wait meanwhile.
+    pub fn lock(&self) -> MutexGuard<'_, Registry> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Registry {
+    /// Keeps the addresses that domain rules allow in this directory, across restarts.
+    pub fn store_in(&mut self, directory: &Path) {
+        self.directory = Some(directory.to_owned());
+    }
+
+    /// Adds or updates an endpoint. Returns its resolved addresses, if it has a domain rule.
+    pub fn set(
+        &mut self,
+        model: &Model,
+        endpoint: &Endpoint,
+        is_observed: bool,
+        has_cluster_dns: bool,
+    ) -> Option<Arc<ResolvedAddresses>> {
+        let name = &endpoint.spec.name;
+        let member = Member::local(model, endpoint);
+        let policy = model.effective_policy(endpoint);
+        let mut answers = self.take(name).map(|old| old.answers).unwrap_or_default();
+        answers.set_policy(&policy, self.directory.as_ref().map(|directory| directory.join(name)));
+        let resolved = answers.table();
+        let awaits_identity =
+            !member.is_identified() && (policy.selects_containers() || policy.enforces_dns());
+        let client = Client {
+            segment: endpoint.segment,
+            addresses: member.addresses().collect(),
+            netns: endpoint.spec.device.netns().map(ToString::to_string),
+            container: model.container(name).cloned(),
+            intercepts_engine: endpoint.spec.device.is_an_engines()
+                && (!policy.is_basic() || is_observed || has_cluster_dns),
+            has_cluster_dns,
+            held_until: awaits_identity.then(|| Instant::now() + MAX_HOLD),
+            denied_count: 0,
+            answers,
+            policy,
+        };
+        for address in &client.addresses {
+            self.by_address.insert((client.segment, *address), name.clone());
+        }
+        if let Some(netns) = &client.netns {
+            self.by_netns.entry(netns.clone()).or_default().insert(name.clone());
+        }
+        self.clients.insert(name.clone(), client);
+        resolved
+    }
+
+    /// Forgets an endpoint and its addresses.
+    pub fn remove(&mut self, endpoint: &str) {
+        if let Some(client) = self.take(endpoint) {
+            client.answers.discard();
+        }
+    }
+
+    /// Whether heddle is to answer in place of the engine's resolver in the endpoint's container.
+    pub fn intercepts_engine(&self, endpoint: &str) -> bool {
+        self.clients
+            .get(endpoint)
+            .is_some_and(|client| client.intercepts_engine && client.netns.is_some())
+    }
+
+    /// Why the endpoint's container can reach the engine's resolver, although its policy forbids that.
+    pub fn interception_error(&self, endpoint: &str) -> Option<String> {
+        let client = self
+            .clients
+            .get(endpoint)
+            .filter(|client| client.intercepts_engine && client.policy.enforces_dns())?;
+        let outcome = self.interceptions.get(client.netns.as_ref()?);
+        outcome.map_or_else(
+            || Some("its namespace was not found".to_owned()),
+            |result| result.clone().err(),
+        )
+    }
+
+    /// The names that an endpoint has resolved to an address, the latest first.
+    pub fn names_of(&self, endpoint: &str, address: IpAddr) -> Vec<String> {
+        self.clients
+            .get(endpoint)
+            .map(|client| client.answers.names_of(address))
+            .unwrap_or_default()
+    }
+
+    /// The denied queries since the last call, and the number of those that were not kept.
+    pub fn take_denied_names(&mut self) -> (Vec<DeniedName>, u64) {
+        for denied in &self.denied_names {
+            if let Some(client) = self.clients.get_mut(&denied.endpoint) {
+                client.denied_count = 0;
+            }
+        }
+        (std::mem::take(&mut self.denied_names), std::mem::take(&mut self.missed_names))
+    }
+
+    /// Reads what the previous process has stored since this one began, and deletes the files of unknown endpoints.
+    pub fn complete_start(&mut self) {
+        for client in self.clients.values_mut() {
+            client.answers.load();
+        }
+        if let Some(directory) = &self.directory {
+            journal::remove_others(directory, |name| self.clients.contains_key(name));
+        }
+    }
+
+    /// Expires addresses, and compacts their files.
+    pub fn maintain(&mut self) {
+        let now = since_epoch().as_secs();
+        for client in self.clients.values_mut() {
+            client.answers.maintain(now);
+        }
+        self.interceptions.retain(|netns, _| self.by_netns.contains_key(netns));
+    }
+
+    /// The querier in the namespace with these paths.
+    pub(super) fn querier_in<'p>(&self, paths: impl IntoIterator<Item = &'p String>) -> Querier {
+        self.querier(paths.into_iter().filter_map(|path| self.by_netns.get(path)).flatten())
+    }
+
+    /// The querier with a source address. `model` may lack the newest endpoints.
+    pub(super) fn querier_at(&self, model: &Model, segment: SegmentId, address: IpAddr) -> Querier {
+        if self.clients.is_empty() {
+            return Querier::default();
+        }
+        if let Some(name) = self.by_address.get(&(segment, address)) {
+            return match self.clients.get(name).and_then(|client| client.netns.as_ref()) {
+                Some(netns) => self.querier_in([netns]),
+                None => self.querier([name].into_iter()),
+            };
+        }
+        if let Some(owner) =
+            model.resident(segment, &config::service::BackendTarget::Address(address, None))
+        {
+            return self
+                .querier_in(&owner.endpoint.and_then(Endpoint::netns).map(ToString::to_string));
+        }
+        let is_filtered =
+            |client: &Client| client.segment == segment && client.policy.enforces_dns();
+        let can_spoof = model
+            .networks
+            .values()
+            .any(|network| network.id == segment && !network.spec.anti_spoof);
+        Querier {
+            is_suspect: can_spoof && self.clients.values().any(is_filtered),
+            ..Querier::default()
+        }
+    }
+
+    /// Whether a name may be forwarded.
+    pub(super) fn forwards(&self, querier: &Querier, name: &str) -> bool {
+        !querier.is_suspect
+            && self
+                .objectors(querier, name)
+                .iter()
+                .all(|endpoint| self.clients[*endpoint].policy.is_audit())
+    }
+
+    /// Logs an external name if the rules do not allow it.
+    pub(super) fn log_if_denied(&mut self, querier: &Querier, name: &str) {
+        let Some(&endpoint) = self.objectors(querier, name).first() else { return };
+        match self.clients.get_mut(endpoint) {
+            Some(client) if client.denied_count < MAX_DENIED_NAMES => {
+                client.denied_count += 1;
+                self.denied_names.push(DeniedName {
+                    endpoint: endpoint.clone(),
+                    name: name.to_owned(),
+                    time: since_epoch(),
+                });
+            }
+            _ => self.missed_names += 1,
+        }
+    }
+
+    /// Records the addresses of a response. Call it before that is sent.
+    pub(super) fn record(
+        &mut self,
+        querier: &Querier,
+        name: &str,
+        response: &Response,
+        source: Source,
+    ) {
+        for endpoint in &querier.endpoints {
+            if let Some(client) = self.clients.get_mut(endpoint) {
+                client.answers.record(name, response, source, since_epoch().as_secs());
+            }
+        }
+    }
+
+    /// The querier's endpoints whose policies forbid a name. There are none if a rule of any of them allows it.
+    fn objectors<'q>(&self, querier: &'q Querier, name: &str) -> Vec<&'q String> {
+        let mut objectors = Vec::new();
+        for endpoint in &querier.endpoints {
+            let Some(Client { policy, answers, .. }) = self.clients.get(endpoint) else { continue };
+            match policy
+                .rule_for_name(name)
+                .or_else(|| policy.rule_for_name(answers.alias_of(name)?))
+            {
+                Some(rule) if rule.allows => return Vec::new(),
+                None if !policy.filters_dns() => {}
+                _ => objectors.push(endpoint),
+            }
+        }
+        objectors
+    }
+
+    fn querier<'n>(&self, endpoints: impl Iterator<Item = &'n String>) -> Querier {
+        let mut querier = Querier::default();
+        for (name, client) in endpoints.filter_map(|name| self.clients.get_key_value(name)) {
+            querier.endpoints.push(name.clone());
+            querier.is_enforced |= client.policy.enforces_dns();
+            querier.has_cluster_dns |= client.has_cluster_dns;
+            querier.held_until = querier.held_until.max(client.held_until);
+            querier.containers.extend(client.container.clone());
+        }
+        querier
+    }
+
+    fn take(&mut self, endpoint: &str) -> Option<Client> {
+        let client = self.clients.remove(endpoint)?;
+        for key in client.addresses.iter().map(|address| (client.segment, *address)) {
+            if self.by_address.get(&key).is_some_and(|owner| owner == endpoint) {
+                self.by_address.remove(&key);
+            }
+        }
+        if let Some(netns) = &client.netns
+            && let Some(endpoints) = self.by_netns.get_mut(netns)
+        {
+            endpoints.remove(endpoint);
+            if endpoints.is_empty() {
+                self.by_netns.remove(netns);
+            }
+        }
+        Some(client)
+    }
+}
+
+impl Querier {
+    /// Whether access control has nothing to do for its queries.
+    pub(super) fn is_unrestricted(&self) -> bool {
+        self.endpoints.is_empty() && !self.is_suspect
+    }
+}
+
+/// A name in lower case and without the final dot. Bytes that no domain has, such as a dot within a label, are written as `\DDD`.
+pub(super) fn name_text(name: &hickory_proto::rr::Name) -> String {
+    let mut text = String::with_capacity(name.len());
+    for label in name.iter() {
+        if !text.is_empty() {
+            text.push('.');
+        }
+        for byte in label {
+            if byte.is_ascii_alphanumeric() || b"_-".contains(byte) {
+                text.push(byte.to_ascii_lowercase().into());
+            } else {
+                text.push_str(&format!("\\{byte:03}"));
+            }
+        }
+    }
+    text
+}
+
+/// How long after a container's start its queries wait for its identity. It is shorter than the retry interval of musl's resolver.
+const MAX_HOLD: Duration = Duration::from_secs(2);
+/// For each endpoint, between two calls of [`Registry::take_denied_names`].
+const MAX_DENIED_NAMES: usize = 256;

@@ -1,0 +1,209 @@
+//! Gives names to the ends of a worker's events.
+
+use std::cell::OnceCell;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use config::policy::{Zone, protocol_word};
+use dataplane::wire::protocol;
+use model::access::Member;
+use model::{Model, Service};
+use pipelines::packet::address::Socket;
+use pipelines::tables::connection_log::{Event, Judgement};
+use pipelines::tables::policy::{Direction, PublishedPorts, Ranges};
+use protocols::dns::access::{DeniedName, DnsAccess};
+
+use super::Source;
+use super::record::{Party, PartyKind, Relation, Verdict};
+use crate::adjacency::PeerPaths;
+use crate::compile::policy::{sets, zones};
+
+/// Names events by one model. Events that differ only in the initiator's port share the result.
+pub(super) struct Namer<'m> {
+    model: &'m Model,
+    paths: &'m PeerPaths,
+    dns: &'m DnsAccess,
+    zones: OnceCell<[(Zone, Ranges); 3]>,
+    published: OnceCell<Vec<(&'m Service, Vec<PublishedPorts>)>>,
+    relations: HashMap<(u64, Direction, u8, Socket, Judgement), Arc<Relation>>,
+}
+
+impl<'m> Namer<'m> {
+    pub(super) fn new(model: &'m Model, paths: &'m PeerPaths, dns: &'m DnsAccess) -> Self {
+        Self {
+            model,
+            paths,
+            dns,
+            zones: OnceCell::new(),
+            published: OnceCell::new(),
+            relations: HashMap::new(),
+        }
+    }
+
+    pub(super) fn relation(&mut self, source: &Source, event: &Event) -> Arc<Relation> {
+        let key =
+            (event.writer, event.direction, event.protocol, other_end(event), event.judgement);
+        if let Some(relation) = self.relations.get(&key) {
+            return Arc::clone(relation);
+        }
+        let relation = Arc::new(self.describe(source, event));
+        self.relations.insert(key, Arc::clone(&relation));
+        relation
+    }
+
+    fn describe(&self, source: &Source, event: &Event) -> Relation {
+        let is_outgoing = event.direction == Direction::Sent;
+        let Socket { address, mut port } = other_end(event);
+        let address = IpAddr::from(address);
+        let mut domains = Vec::new();
+        let other = if let Some(member) = self.member_at(source, address) {
+            Party::of(&member)
+        } else if !is_outgoing {
+            self.external(PartyKind::Zone, self.zone_of(address).to_string(), address)
+        } else if let Some((service, target)) = self.service_at(source, event) {
+            port = target;
+            self.service_party(service)
+        } else {
+            domains = self.dns.lock().names_of(&source.attachment.endpoint, address);
+            self.destination(source, domains.first(), address, port)
+        };
+        let own = source.attachment.container.clone();
+        let (from, to) = if is_outgoing { (own, other) } else { (other, own) };
+        let judgement = event.judgement;
+        let policy =
+            if judgement.is_of_network { &source.policy.network } else { &source.policy.endpoint };
+        let rule =
+            judgement.rule.and_then(|index| policy.as_ref()?.rules.as_ref()?.get(index as usize));
+        let number =
+            if event.protocol == protocol::ICMPV6 { protocol::ICMP } else { event.protocol };
+        Relation {
+            is_outgoing,
+            from,
+            to,
+            protocol: protocol_word(number),
+            port: matches!(number, protocol::TCP | protocol::UDP | protocol::SCTP).then_some(port),
+            domains,
+            verdict: match judgement {
+                Judgement { allows: true, .. } => Verdict::Allowed,
+                Judgement { lacks_identity: true, .. } => Verdict::Pending,
+                _ => denial(source),
+            },
+            rule: rule.map(ToString::to_string),
+        }
+    }
+
+    fn member_at(&self, source: &Source, address: IpAddr) -> Option<Member<'m>> {
+        if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
+            return self
+                .model
+                .members_of(source.segment)
+                .find(|member| member.addresses().any(|own| own == address));
+        }
+        self.model.member_at(source.segment, address)
+    }
+
+    /// The service whose VIP or published port is the destination, and its own port.
+    fn service_at(&self, source: &Source, event: &Event) -> Option<(&'m Service, u16)> {
+        let socket = event.ends.destination;
+        if let Some(service) = self
+            .model
+            .services_of(source.segment)
+            .find(|service| service.vips.contains(&socket.address.into()))
+        {
+            return Some((service, socket.port));
+        }
+        let published = self.published.get_or_init(|| {
+            let services = self.model.services.values();
+            services
+                .map(|service| (&**service, sets::published_ports(self.model, self.paths, service)))
+                .collect()
+        });
+        published.iter().find_map(|(service, ranges)| {
+            Some((*service, ranges.iter().find_map(|range| range.target(event.protocol, socket))?))
+        })
+    }
+
+    /// A service has the names that its backends share.
+    fn service_party(&self, service: &Service) -> Party {
+        let mut backends =
+            Vec::from_iter(self.model.backends_of(service).map(|backend| Party::of(&backend)));
+        if service.spec.is_container_port() && backends.len() == 1 {
+            return backends.remove(0);
+        }
+        backends.retain(|backend| backend.kind == PartyKind::Container);
+        backends.dedup_by(|a, b| (&a.project, &a.service) == (&b.project, &b.service));
+        let (project, name) = match &backends[..] {
+            [Party { project, service: Some(name), .. }] => (project.clone(), name),
+            _ => (None, &service.spec.name),
+        };
+        let full_name =
+            project.as_ref().map_or_else(|| name.clone(), |project| format!("{project}/{name}"));
+        Party { project, service: Some(name.clone()), ..Party::new(PartyKind::Service, full_name) }
+    }
+
+    fn destination(
+        &self,
+        source: &Source,
+        domain: Option<&String>,
+        address: IpAddr,
+        port: u16,
+    ) -> Party {
+        let container = self.model.container(&source.attachment.endpoint);
+        let (kind, name) = match domain {
+            Some(domain) => (PartyKind::Domain, domain.clone()),
+            None if port == 53
+                && container.is_some_and(|container| container.dns.contains(&address)) =>
+            {
+                (PartyKind::NameServer, address.to_string())
+            }
+            None if self.zone_of(address) == Zone::Host => {
+                (PartyKind::Zone, Zone::Host.to_string())
+            }
+            None => (PartyKind::Address, address.to_string()),
+        };
+        self.external(kind, name, address)
+    }
+
+    fn external(&self, kind: PartyKind, name: String, address: IpAddr) -> Party {
+        Party { zone: Some(self.zone_of(address).to_string()), ..Party::new(kind, name) }
+    }
+
+    fn zone_of(&self, address: IpAddr) -> Zone {
+        let zones = self.zones.get_or_init(|| {
+            Zone::ALL
+                .map(|zone| (zone, zones::addresses(zone, self.model, &self.paths.host_addresses)))
+        });
+        zones
+            .iter()
+            .find(|(_, ranges)| ranges.contains(address.into()))
+            .map_or(Zone::Private, |(zone, _)| *zone)
+    }
+}
+
+pub(super) fn denied_name(source: &Source, denied: &DeniedName) -> Relation {
+    Relation {
+        is_outgoing: true,
+        from: source.attachment.container.clone(),
+        to: Party::new(PartyKind::Domain, denied.name.clone()),
+        protocol: "dns".to_owned(),
+        port: None,
+        domains: vec![denied.name.clone()],
+        verdict: denial(source),
+        rule: source.policy.rule_for_name(&denied.name).map(ToString::to_string),
+    }
+}
+
+/// The address of the end that is not the endpoint, and the responder's port.
+pub(super) fn other_end(event: &Event) -> Socket {
+    match event.direction {
+        Direction::Sent => event.ends.destination,
+        Direction::Received => {
+            Socket { address: event.ends.source.address, ..event.ends.destination }
+        }
+    }
+}
+
+fn denial(source: &Source) -> Verdict {
+    if source.policy.is_audit() { Verdict::WouldDeny } else { Verdict::Denied }
+}

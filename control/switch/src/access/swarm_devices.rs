@@ -1,0 +1,137 @@
+//! Closes the devices that a swarm gives to a task with rules in `ingress` and `docker_gwbridge`.
+//!
+//! The engine adds them in any order with heddle's, and says which they are only after the task's start. Until then, an nftables
+//! table in the task's namespace passes only `lo` and heddle's devices. Then they are set down, which also stops packet sockets.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::PathBuf;
+
+use model::{Endpoint, Model};
+use netdev::netlink::Netlink;
+use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table};
+use netdev::netns::Netns;
+
+use crate::plane::netns_path;
+
+const TABLE_NAME: &str = "heddle-start";
+/// The device group of heddle's devices in such a task.
+const DEVICE_GROUP: u32 = 0x6864;
+
+/// The tasks with rules, by endpoint name.
+#[derive(Default)]
+pub(super) struct SwarmDevices(BTreeMap<String, Task>);
+
+struct Task {
+    netns: PathBuf,
+    /// The MAC addresses of the devices; `None` until they are known.
+    devices: Option<Vec<String>>,
+    error: Option<String>,
+}
+
+impl SwarmDevices {
+    pub(super) fn error(&self, endpoint: &str) -> Option<&str> {
+        self.0.get(endpoint)?.error.as_deref()
+    }
+
+    /// Applies the policy of a new or changed endpoint. `instance` is the prefix of the aliases of heddle's devices.
+    pub(super) fn update(&mut self, instance: &str, model: &Model, endpoint: &Endpoint) {
+        let name = &endpoint.spec.name;
+        let Some(netns) = endpoint.engine_netns().map(netns_path) else { return };
+        if !model.effective_policy(endpoint).closes_swarm_networks() {
+            return self.reopen(name);
+        }
+        // The first description of the container counts, so a further network does not block a running one.
+        let mut containers =
+            model.in_same_netns(endpoint).filter_map(|other| model.container(&other.spec.name));
+        let devices = model.container(name).or_else(|| containers.next()).map(|container| {
+            container
+                .swarm_networks
+                .iter()
+                .filter_map(|network| container.other_networks.get(network))
+                .cloned()
+                .collect()
+        });
+        if self.0.get(name).is_some_and(|task| {
+            task.netns == netns && task.devices == devices && task.error.is_none()
+        }) {
+            return;
+        }
+        let mut task = Task { netns, devices, error: None };
+        let result = match task.devices {
+            None => task.block_other_devices(instance, endpoint),
+            Some(_) => task.set_devices(false),
+        };
+        task.error = result.err().map(|error| error.to_string());
+        self.0.insert(name.clone(), task);
+    }
+
+    /// Opens the devices again when a task's last endpoint with rules is removed or loses them.
+    pub(super) fn reopen(&mut self, endpoint: &str) {
+        if let Some(task) = self.0.remove(endpoint)
+            && self.0.values().all(|other| other.netns != task.netns)
+            && let Err(error) = task.set_devices(true)
+        {
+            tracing::debug!(endpoint, %error, "cannot reopen a task's devices");
+        }
+    }
+}
+
+impl Task {
+    fn block_other_devices(
+        &self,
+        instance: &str,
+        endpoint: &Endpoint,
+    ) -> Result<(), Box<dyn Error>> {
+        let netns = Netns::open(&self.netns)?;
+        let mut netlink = Netlink::open()?;
+        // The device is on the host until the engine has the reply to `Join`.
+        if let Some(index) = endpoint.spec.device.name().and_then(|name| netlink.index_of(name)) {
+            netlink.set_group(index, DEVICE_GROUP)?;
+        }
+        let mut netlink = netns.within(Netlink::open)??;
+        for link in netlink.links()? {
+            if link.alias.is_some_and(|alias| alias.starts_with(instance)) {
+                netlink.set_group(link.index, DEVICE_GROUP)?;
+            }
+        }
+        let chain = |name, hook, loopback: Match| {
+            let rule = Rule::new([], Action::Drop)
+                .unless(loopback)
+                .unless_device_group(hook == Hook::Prerouting, DEVICE_GROUP);
+            Chain { name, kind: ChainKind::Filter, hook, priority: 0, rules: vec![rule] }
+        };
+        let chains = vec![
+            chain("prerouting", Hook::Prerouting, Match::Input("lo".to_owned())),
+            chain("postrouting", Hook::Postrouting, Match::Output("lo".to_owned())),
+        ];
+        let table = Table { name: TABLE_NAME.to_owned(), chains, ..Table::default() };
+        change_tables(&netns, |nftables| nftables.replace(&table))
+    }
+
+    /// Sets the swarm's devices up or down, and removes the table.
+    fn set_devices(&self, is_up: bool) -> Result<(), Box<dyn Error>> {
+        let netns = Netns::open(&self.netns)?;
+        let mut netlink = netns.within(Netlink::open)??;
+        let mut links = netlink.links()?;
+        links.retain(|link| {
+            link.up != is_up
+                && self.devices.iter().flatten().any(|mac| *mac == link.mac.to_string())
+        });
+        for link in links {
+            if is_up { netlink.set_up(link.index)? } else { netlink.set_down(link.index)? }
+        }
+        change_tables(&netns, |nftables| nftables.remove(TABLE_NAME))
+    }
+}
+
+fn change_tables(
+    netns: &Netns,
+    change: impl FnOnce(&mut Nftables) -> Result<(), netdev::netlink::Error>,
+) -> Result<(), Box<dyn Error>> {
+    let mut nftables = netns.within(Nftables::open)??;
+    change(&mut nftables)?;
+    // Closing the socket waits for an RCU grace period.
+    _ = std::thread::Builder::new().spawn(move || drop(nftables));
+    Ok(())
+}

@@ -1,0 +1,179 @@
+//! Rules in Compose files and `docker run`, under a real engine.
+
+use switch::access::log::Verdict;
+use tests::prelude::*;
+
+use super::internet::Internet;
+use super::log::parse_entries;
+use crate::docker_hosts::INSTALL_COMPOSE;
+use crate::tutorial::run_blocks;
+
+const TUTORIAL: &str = include_str!("../../../../docs/compose-firewall.md");
+/// The port of the datagrams that must not arrive.
+const TRAP_PORT: u16 = 69;
+
+#[test]
+fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
+    let testbed = Testbed::<Lan<1>>::lan();
+    let internet = Internet::for_lan(&testbed);
+    let [host] = &testbed.hosts;
+    host.run("heddle setup");
+    host.start_heddle();
+    host.start_docker();
+    check_tutorial(&testbed.hosts);
+    host.run("docker network create -d heddle --subnet 10.63.0.0/24 net");
+    check_mistakes(host);
+    check_resolvers(host);
+    check_first_packets(host);
+    assert_eq!(internet.queries_with("secret"), [""; 0]);
+    host.remove_containers();
+}
+
+pub(super) fn netns_of(host: &Machine, container: &str) -> Netns {
+    let pid = host.retry(&format!(
+        "docker inspect -f '{{{{.State.Pid}}}}' $(docker ps -qf name={container})"
+    ));
+    Netns::open(host.path_via_proc(&format!("/proc/{pid}/ns/net"))).unwrap()
+}
+
+fn check_tutorial(hosts: &[Machine; 1]) {
+    let [host] = hosts;
+    let mut files =
+        TUTORIAL.split("```yaml\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    host.run(&format!("docker tag web busybox && mkdir /tmp/shop && {INSTALL_COMPOSE}"));
+    fs::write(host.path_via_proc("/tmp/shop/compose.yaml"), files.next().unwrap()).unwrap();
+    let commands = run_blocks(hosts, &TUTORIAL.replace("\n$ ", "\nhost-a# cd /tmp/shop; "));
+    assert!(commands.iter().sum::<usize>() > 10, "{commands:?}");
+    assert_eq!(
+        host.run("grep -v '^#' /tmp/shop/compose.override.yaml"),
+        files.next().unwrap().trim()
+    );
+    assert_contains_all(
+        &host.run("cat /tmp/shop/map.html"),
+        &["example.org", "example.net", "5432/tcp"],
+    );
+    // The columns after the time.
+    let denied = host.run("heddle observe --project shop --denied --recent");
+    let shown = TUTORIAL.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
+    for line in shown.lines() {
+        assert_contains(&denied, &line[8..]);
+    }
+    host.run("pkill -f '^heddle observe'; cd /tmp/shop && docker compose down");
+}
+
+fn check_mistakes(host: &Machine) {
+    for (option, reason) in [
+        ("acl=allow tcp to example.org", "domain:example.org"),
+        ("acl=allow tcp form api", "`form`"),
+        ("acls=deny any", "acls"),
+    ] {
+        assert_contains(
+            &host.error_of(&format!(
+                "docker run --rm --network 'name=net,driver-opt={option}' web true"
+            )),
+            reason,
+        );
+    }
+    assert_contains(
+        &host.error_of("docker network create -d heddle -o 'acl=allow tcp to @lan' bad"),
+        "@private",
+    );
+}
+
+/// Asks for forbidden names in every way that a container has. The caller checks that none has left the host.
+fn check_resolvers(host: &Machine) {
+    // The engine asks a server on a loopback address from the host's namespace, as with systemd-resolved.
+    host.spawn("stub", "dnsmasq -k -C /dev/null -R -z -a 127.0.0.53 -S 192.0.2.1");
+    host.run("echo nameserver 127.0.0.53 > /etc/resolv.conf");
+    host.retry("getent hosts example.org");
+    host.run("docker run -d --name peer --hostname peer --network net web");
+    let network = "--network 'name=net,driver-opt=acl=allow tcp to domain:*.example.org port 80; allow tcp to peer'";
+    let script =
+        "wget -qO- secret-at-start.example.net; wget -qO- www.example.org && wget -qO- peer";
+    for flags in ["", "--dns 192.0.2.1"] {
+        assert_contains(
+            &host.run(&format!("docker run --rm {flags} {network} web sh -c '{script}'")),
+            "outside\npeer ",
+        );
+    }
+
+    host.run(&format!("docker run -d --name agent {network} web"));
+    let agent = netns_of(host, "agent");
+    let ask_all = || {
+        let sockets = agent.sh("ss -Htuan src 127.0.0.0/8 | awk '{ print $5 }'");
+        let mut servers = BTreeSet::from_iter(sockets.lines());
+        assert!(servers.len() >= 2, "{sockets}");
+        servers.extend(["127.0.0.11:53", "10.63.0.1:53", "192.0.2.1:53"]);
+        concurrently(servers, |server| send_queries(&agent, server.parse().unwrap()));
+    };
+    assert_eq!(host.run("docker exec agent wget -qO- mirror.example.org"), "outside");
+    ask_all();
+    host.run("docker exec agent busybox nslookup -type=a lan.example.org | grep 192.168.77.1");
+    for address in ["203.0.113.2", "192.168.77.1"] {
+        assert!(!agent.can_connect((ip(address), 80), Duration::from_millis(300)), "{address}");
+    }
+    host.kill_and_wait("heddle", "KILL");
+    ask_all();
+    host.start_heddle();
+    ask_all();
+    host.run("heddle upgrade");
+    ask_all();
+    assert_contains(&host.run(&format!("docker exec agent sh -c '{script}'")), "outside\npeer ");
+
+    host.run("! heddle show rules | grep unconfined");
+    host.run("docker network create open && docker network connect open agent");
+    host.retry("heddle show rules | grep 'agent.*unconfined in network open'");
+    host.run("heddle doctor > /tmp/report; grep 'unconfined in network open' /tmp/report");
+    host.run("docker rm --force agent peer");
+}
+
+fn send_queries(container: &Netns, server: SocketAddr) {
+    let query = crate::dns::query(&format!("secret-{}.example.net.", server.port()));
+    let timeout = Duration::from_millis(300);
+    _ = container.connect_udp(server, timeout).send(&query);
+    if let Ok(mut stream) = container.connect_tcp(server, timeout) {
+        _ = stream.write_all(&protocols::dns::framed(&query));
+        _ = stream.read(&mut [0]);
+    }
+}
+
+/// `api` sends as its first action, at its own start and at the engine's.
+fn check_first_packets(host: &Machine) {
+    let network = host.run("heddle network ls | grep 10.63.0.0 | cut -d ' ' -f 1");
+    // This server outlasts the engine.
+    host.run(&format!(
+        "ip netns add vault && heddle endpoint create vault --network {network} --netns vault --address 10.63.0.99 \
+         --acl 'deny any from container:api; allow any'"
+    ));
+    let vault = Netns::open(host.path_via_proc("/run/netns/vault")).unwrap();
+    let trap = vault.udp_receiver(("0.0.0.0", TRAP_PORT), TIMEOUT);
+    for name in ["api", "friend"] {
+        host.run(&format!(
+            "docker run -d --name {name} --network net --restart always --stop-signal KILL web \
+             sh -c 'while true; do busybox tftp -g -r {name} 10.63.0.99; done'"
+        ));
+    }
+    let mut starts = BTreeSet::new();
+    let mut check_start = || {
+        wait_until("`api` is denied by name", || {
+            let entries = parse_entries(&host.run("heddle observe --recent --denied --json vault"));
+            let mut denied =
+                entries.iter().filter(|entry| entry.relation.verdict == Verdict::Denied);
+            denied.next_back().is_some_and(|entry| {
+                entry.relation.from.name == "api" && starts.insert(entry.source)
+            })
+        });
+        let mut request = [0; 64];
+        trap.set_nonblocking(false).unwrap();
+        trap.peek(&mut request).unwrap();
+        trap.set_nonblocking(true).unwrap();
+        while trap.recv(&mut request).is_ok() {
+            assert_contains(&String::from_utf8_lossy(&request), "friend");
+        }
+    };
+    check_start();
+    host.kill_and_wait("dockerd", "TERM");
+    host.start_docker();
+    check_start();
+    host.run("heddle endpoint rm vault");
+}

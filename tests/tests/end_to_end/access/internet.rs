@@ -1,0 +1,116 @@
+//! A stand-in for the internet, with a name server that records what it is asked.
+
+use std::sync::Mutex;
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::rdata::{A, CNAME};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use protocols::dns::framed;
+use tests::prelude::*;
+
+use crate::dns::read_framed;
+
+/// The names with a fixed address.
+pub(super) const SITES: [(&str, &str); 6] = [
+    ("example.org", "203.0.113.1"),
+    ("www.example.org", "203.0.113.2"),
+    ("a.b.example.org", "203.0.113.3"),
+    ("badexample.org", "203.0.113.4"),
+    ("example.net", "203.0.113.5"),
+    ("lan.example.org", "192.168.77.1"),
+];
+/// Leads through two CNAME records of another domain to an address that differs in each answer.
+pub(super) const ROTATING_SITE: &str = "mirror.example.org";
+/// Has more addresses than fit a datagram, and others in each answer.
+pub(super) const LARGE_SITE: &str = "large.example.org";
+const TTL: u32 = 1;
+
+#[derive(Clone, Default)]
+pub(super) struct Internet {
+    queried_names: Arc<Mutex<Vec<String>>>,
+}
+
+impl Internet {
+    /// Gives `router` the addresses of all sites, and serves DNS at its own `address`.
+    pub(super) fn start(router: &Container, address: IpAddr) -> Self {
+        router.sh("ip link set lo up");
+        for prefix in ["203.0.113.0/24", "198.51.100.0/24", "192.168.77.0/24"] {
+            router.sh(&format!("ip route add local {prefix} dev lo"));
+        }
+        let internet = Self::default();
+        let server = internet.clone();
+        serve_udp(router.bind_udp((address, 53)), move |query, _| {
+            let mut response = server.respond(query);
+            if response.answers.len() > 20 {
+                response.answers.clear();
+                response.metadata.truncation = true;
+            }
+            response.to_vec().ok()
+        });
+        let server = internet.clone();
+        serve_tcp(router.listen((address, 53)), move |mut stream, _| {
+            loop {
+                let response = server.respond(&read_framed(&mut stream)?);
+                stream.write_all(&framed(&response.to_vec().unwrap()))?;
+            }
+        });
+        internet
+    }
+
+    /// Starts it on the router of a LAN, with a web server that replies `outside`.
+    pub(super) fn for_lan<const N: usize>(lan: &Lan<N>) -> Self {
+        for host in &lan.hosts {
+            host.run("echo nameserver 192.0.2.1 > /etc/resolv.conf");
+        }
+        serve_tcp(lan.router.listen("0.0.0.0:80"), |mut stream, _| {
+            stream.write_all(b"HTTP/1.0 200 OK\r\ncontent-length: 8\r\n\r\noutside\n")?;
+            io::copy(&mut stream, &mut io::sink()).map(drop)
+        });
+        Self::start(&lan.router, ip("192.0.2.1"))
+    }
+
+    /// The queried names that contain `part`.
+    pub(super) fn queries_with(&self, part: &str) -> Vec<String> {
+        let names = self.queried_names.lock().unwrap();
+        names.iter().filter(|name| name.contains(part)).cloned().collect()
+    }
+
+    fn respond(&self, query: &[u8]) -> Message {
+        let mut response = Message::from_vec(query).unwrap().into_response();
+        response.metadata.recursion_available = true;
+        let mut owner = response.queries[0].name.clone();
+        let name = owner.to_lowercase().to_ascii().trim_end_matches('.').to_owned();
+        self.queried_names.lock().unwrap().push(name.clone());
+        let serial = self.queries_with(&name).len();
+        let pooled =
+            |number: usize| Ipv4Addr::new(198, 51, 100, u8::try_from(1 + number % 120).unwrap());
+        let addresses = match SITES.iter().find(|(site, _)| *site == name) {
+            Some((_, address)) => vec![address.parse().unwrap()],
+            None if name == ROTATING_SITE => {
+                for target in ["edge.cdn.test.", "pool.cdn.test."] {
+                    let target = Name::from_ascii(target).unwrap();
+                    response.add_answer(Record::from_rdata(
+                        owner,
+                        TTL,
+                        RData::CNAME(CNAME(target.clone())),
+                    ));
+                    owner = target;
+                }
+                vec![pooled(serial)]
+            }
+            None if name == LARGE_SITE => (serial..serial + 100)
+                .map(|number| pooled(number) | Ipv4Addr::new(0, 0, 0, 128))
+                .collect(),
+            None => {
+                response.metadata.response_code = ResponseCode::NXDomain;
+                Vec::new()
+            }
+        };
+        if response.queries[0].query_type == RecordType::A {
+            for address in addresses {
+                response.add_answer(Record::from_rdata(owner.clone(), TTL, RData::A(A(address))));
+            }
+        }
+        response
+    }
+}

@@ -1,0 +1,11 @@
+//! Rules that name containers and domains, and the connection log.
+
+mod docker;
+mod domains;
+mod generated;
+mod internet;
+mod log;
+mod map;
+mod probes;
+mod reference;
+mod swarm;

@@ -1,0 +1,78 @@
+//! Rules in a stack file, on a swarm of two engines.
+
+use tests::prelude::*;
+
+use super::docker::netns_of;
+use super::internet::Internet;
+use crate::swarm_networks::start_swarm;
+
+const STACK: &str = r#"
+services:
+  db:
+    image: web
+    hostname: db
+    ports: ["8081:80"]
+    deploy: { placement: { constraints: [node.role == worker] } }
+    networks:
+      default: { driver_opts: { acl: "allow tcp from api port 80; allow tcp from label:role=backup port 81" } }
+  api:
+    image: web
+    hostname: api
+    ports: ["8080:80"]
+    deploy: { placement: { constraints: [node.role == manager] } }
+    networks:
+      default: { driver_opts: { acl: "allow tcp from any port 80; allow tcp to db; allow tcp to domain:example.org" } }
+  cron:
+    image: web
+    labels: { role: backup }
+    deploy: { placement: { constraints: [node.role == manager] } }
+networks:
+  default: { driver: "heddle:swarm" }
+"#;
+
+#[test]
+fn the_rules_of_a_stack_hold_on_every_path() {
+    let testbed = start_swarm();
+    let internet = Internet::for_lan(&testbed);
+    let [manager, worker] = &testbed.hosts;
+    fs::write(manager.path_via_proc("/tmp/stack.yaml"), STACK).unwrap();
+    manager.run("docker stack deploy --resolve-image never -c /tmp/stack.yaml shop");
+    let fetch = |client: &str, server: &str| {
+        format!(
+            "docker exec $(docker ps -qf name=shop_{client}) busybox timeout 2 wget -qO- {server}"
+        )
+    };
+    for server in ["db", "tasks.db", "192.0.2.11:8081"] {
+        assert_contains(&manager.retry(&fetch("api", server)), "db ");
+    }
+    assert_contains(&manager.retry(&fetch("cron", "db:81")), "db ");
+    assert_eq!(manager.retry(&fetch("api", "example.org")), "outside");
+    for host in [ip("192.0.2.11"), ip("192.0.2.12")] {
+        wait_for_server(&testbed.router, (host, 8080));
+        assert!(!testbed.router.can_connect((host, 8081), Duration::from_millis(300)));
+    }
+    let denied = [
+        ("api", "db:81"),
+        ("api", "secret.example.net"),
+        ("api", "203.0.113.5"),
+        ("cron", "db"),
+        ("cron", "tasks.db"),
+        ("cron", "192.0.2.11:8081"),
+        ("cron", "192.0.2.12:8081"),
+    ];
+    concurrently(denied, |(client, server)| manager.error_of(&fetch(client, server)));
+    assert_eq!(internet.queries_with("secret"), [""; 0]);
+
+    for (host, task) in [(manager, "shop_api"), (worker, "shop_db")] {
+        let mut devices = netns_of(host, task).with_netlink(Netlink::links);
+        devices.retain(|device| device.is_ethernet);
+        assert!(devices.len() > 1, "{devices:?}");
+        assert_eq!(devices.iter().filter(|device| device.up).count(), 1, "{devices:?}");
+        host.run("! heddle show rules | grep unconfined");
+    }
+    worker.retry("heddle observe --recent --denied db | grep 'shop_cron.* 80/tcp'");
+
+    manager.run("docker service create -d --no-resolve-image --name wrong --restart-condition none --network 'name=shop_default,driver-opt=acl=allow tcp form db' web");
+    manager.retry("docker service ps --no-trunc wrong | grep '`form`'");
+    concurrently(&testbed.hosts, Machine::remove_containers);
+}
