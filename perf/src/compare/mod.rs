@@ -79,7 +79,7 @@ pub fn row_names() -> impl Iterator<Item = String> {
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
-const BENCHMARKS: [(&str, &str, Measure); 15] = [
+const BENCHMARKS: [(&str, &str, Measure); 16] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::measure_vip),
@@ -91,6 +91,7 @@ const BENCHMARKS: [(&str, &str, Measure); 15] = [
     ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::measure_esp_tso),
     ("esp", "an encrypted overlay beside the kernel's ESP", esp::measure),
     ("docker", "containers beside Docker's own drivers", docker::measure),
+    ("firewall", "a Compose project with access rules", docker::firewall::measure),
     ("pods", "Kubernetes pods beside kube-proxy's rules", pods::measure),
     ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),

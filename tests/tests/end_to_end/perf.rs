@@ -137,6 +137,16 @@ fn every_workload_is_compared_with_dockers_own_drivers() {
 }
 
 #[test]
+#[ignore = "starts three engines; the step docker-slow runs it"]
+fn every_workload_is_compared_with_and_without_rules() {
+    let _lock = TestLock::acquire();
+    let report = perf_report(&["compare", "firewall", "--quick", "--json"]);
+    // Five workloads, three subjects.
+    assert_eq!(report.figures.len(), 5 * 3, "{report}");
+    assert!(report.figures.iter().all(|figure| figure.values[0] > 0.0), "{report}");
+}
+
+#[test]
 fn the_pairs_option_compares_heddle_only_with_the_main_baseline() {
     let _lock = TestLock::acquire();
     let report = perf_report(&["compare", "egress", "--pairs", "6", "--json"]);

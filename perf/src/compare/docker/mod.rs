@@ -1,5 +1,6 @@
 //! heddle against Docker's own drivers: the same Compose or stack file under a real engine, with only the driver changed.
 
+pub(super) mod firewall;
 mod project;
 
 use std::time::Duration;

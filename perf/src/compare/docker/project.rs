@@ -1,6 +1,6 @@
 //! One Compose or stack file on real engines, with heddle's driver or with Docker's own.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 
 use crate::compare::Comparison;
 use crate::compare::apps::Service;
@@ -64,6 +64,8 @@ pub(super) enum Route {
 /// The hosts of one driver. Those of Docker's drivers do not run heddle.
 pub(super) struct Hosts {
     driver: Driver,
+    /// A second Compose file.
+    pub(super) compose_override: &'static str,
     machines: Vec<Machine>,
     lan: Lan,
     lab: Lab,
@@ -88,7 +90,22 @@ impl Hosts {
         let machines = parallel_map(&lan.hosts[..=usize::from(has_swarm)], |host| {
             start(&lab, &context.options.heddle, host, lan::host_address(OUTSIDE))
         })?;
-        Ok(Self { driver, machines, lan, lab })
+        Ok(Self { driver, compose_override: "services: {}", machines, lan, lab })
+    }
+
+    /// The host of the Compose project.
+    pub(super) fn machine(&self) -> &Machine {
+        &self.machines[0]
+    }
+
+    /// Makes a socket on the outside client the name server of that host.
+    pub(super) fn bind_name_server(&self) -> Result<UdpSocket> {
+        let address = lan::host_address(OUTSIDE);
+        self.machine().run(&format!("echo nameserver {address} > /etc/resolv.conf"))?;
+        // heddle reads that file every 2 s.
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        let socket = self.lan.hosts[OUTSIDE].netns().run(|| UdpSocket::bind((address, 53)))?;
+        socket.map_err(|error| Error::Shown(format!("cannot bind a name server: {error}")))
     }
 
     pub(super) fn heddle_pids(&self) -> Result<Vec<u32>> {
@@ -109,13 +126,13 @@ impl Hosts {
     }
 
     fn compose_up(&self) -> Result<Project> {
-        let machine = &self.machines[0];
+        let machine = self.machine();
         let driver = if self.driver == Driver::Heddle { "heddle" } else { "bridge" };
         let has_plugin = machine.run("docker compose version").is_ok();
         let compose = if has_plugin { "docker compose" } else { "docker-compose" };
         write_file(&machine.path_via_proc("/tmp/compose.yaml"), COMPOSE_FILE)?;
-        machine
-            .run(&format!("DRIVER={driver} {compose} -p local -f /tmp/compose.yaml up --detach"))?;
+        write_file(&machine.path_via_proc("/tmp/compose.override.yaml"), self.compose_override)?;
+        machine.run(&format!("cd /tmp && DRIVER={driver} {compose} -p local up --detach"))?;
         let (client, _) = self.container(0, "local.client")?;
         Ok(Project { client, servers: vec![self.container(0, "local.server")?], virtual_ip: None })
     }
@@ -149,7 +166,7 @@ impl Hosts {
     }
 
     /// Waits until the container with this name pattern runs, and returns it with its address.
-    fn container(&self, host: usize, name: &str) -> Result<(Container, IpAddr)> {
+    pub(super) fn container(&self, host: usize, name: &str) -> Result<(Container, IpAddr)> {
         const FORMAT: &str =
             "{{.Id}} {{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let machine = &self.machines[host];

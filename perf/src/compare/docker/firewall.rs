@@ -1,0 +1,140 @@
+//! The cost of access rules and of `heddle observe` in a Compose project.
+
+use std::io;
+use std::net::UdpSocket;
+use std::time::{Duration, Instant};
+
+use super::WARM_UP;
+use super::project::{Driver, Hosts, Project, Route};
+use crate::compare::Comparison;
+use crate::compare::table::{Reading, Table};
+use crate::compare::tcp::{IPV4_WORKLOADS, SocketWorkload};
+use crate::document::{Better, HEDDLE};
+use crate::lab::traffic::tcp::replicated_connections;
+use crate::lab::{Error, Result};
+
+const WITHOUT_RULES: &str = "heddle, without rules";
+const NFTABLES: &str = "Docker's bridge, nftables";
+const DNS_ROW: &str = "DNS, a new name and address each time";
+const LOOKUPS_PER_SAMPLE: u16 = 50;
+
+const COMPOSE_RULES: &str = r#"
+services:
+  client:
+    networks:
+      default:
+        driver_opts:
+          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 5200; allow udp to server port 5200
+  server:
+    networks:
+      default:
+        driver_opts:
+          acl: allow tcp from client port 5200; allow udp from client port 5200
+"#;
+
+pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
+    context.show_progress("starting Docker Engines");
+    let start = |driver| Hosts::start(context, driver, false);
+    let Some(docker) = table.or_unavailable(NFTABLES, start(Driver::Docker))? else {
+        return Ok(());
+    };
+    let open = start(Driver::Heddle)?;
+    let mut confined = start(Driver::Heddle)?;
+    confined.compose_override = COMPOSE_RULES;
+    let mut subjects = Vec::new();
+    for (subject, hosts) in [(HEDDLE, &confined), (WITHOUT_RULES, &open), (NFTABLES, &docker)] {
+        let name_server = hosts.bind_name_server()?;
+        subjects.push((subject, hosts.deploy(Route::Bridge)?, name_server));
+    }
+    confined.machine().spawn("observe", "heddle observe --project local")?;
+    add_nftables_rules(&docker, &subjects[2].1)?;
+    table.add_note(
+        "heddle has rules at both ends, and `heddle observe` writes every connection to a file.",
+    );
+
+    for workload in IPV4_WORKLOADS {
+        context.show_progress(workload.name());
+        if workload == SocketWorkload::Connections && !context.options.quick {
+            for (_, project, _) in &subjects {
+                replicated_connections(&project.pair(), &[], WARM_UP, context.cancel)?;
+            }
+        }
+        for index in context.run_order(subjects.len()) {
+            let (subject, project, _) = &subjects[index];
+            table.add(
+                workload.name(),
+                subject,
+                workload.run(&project.pair(), &[], context)?.remove(0),
+            );
+        }
+        let (baseline, target) = if workload == SocketWorkload::Connections {
+            (NFTABLES, 0.9)
+        } else {
+            (WITHOUT_RULES, 0.98)
+        };
+        table.set_target(workload.name(), workload.quantity(), baseline, target);
+    }
+    let mut serial = 0;
+    for index in context.run_order(subjects.len()) {
+        let (subject, project, name_server) = &subjects[index];
+        let median = project.pair().client.run(|| median_lookup_time(name_server, &mut serial))?;
+        let median = median
+            .map_err(|error| Error::Shown(format!("{subject}: a DNS lookup failed: {error}")))?;
+        table.add(
+            DNS_ROW,
+            subject,
+            Reading::new("median time", "µs", Better::Lower, median.as_secs_f64() * 1e6),
+        );
+    }
+    Ok(())
+}
+
+/// The equivalent of [`COMPOSE_RULES`], except for the domain.
+fn add_nftables_rules(hosts: &Hosts, project: &Project) -> Result<()> {
+    let client = hosts.container(0, "local.client")?.1;
+    let server = project.pair().address;
+    let script = format!(
+        "echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables && nft 'table ip rules {{ chain forward {{
+            type filter hook forward priority 0; policy drop
+            ct state established,related accept
+            ip saddr {client} ip daddr {server} meta l4proto {{ tcp, udp }} th dport 5200 accept
+            udp dport 53 accept
+        }}; }}'"
+    );
+    hosts.machine().run(&script).map(drop)
+}
+
+/// Acts as a client of the current namespace's resolver, and as that resolver's upstream.
+fn median_lookup_time(name_server: &UdpSocket, serial: &mut u16) -> io::Result<Duration> {
+    let client = UdpSocket::bind("0.0.0.0:0")?;
+    for socket in [&client, name_server] {
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    }
+    let mut times = Vec::new();
+    let mut buffer = [0; 512];
+    for _ in 0..LOOKUPS_PER_SAMPLE {
+        *serial = serial.wrapping_add(1);
+        let query =
+            format!("id\x01\0\0\x01\0\0\0\0\0\0\x05{serial:05}\x07example\x03org\0\0\x01\0\x01");
+        let address = [203, 0, 113, serial.to_le_bytes()[0]];
+        let started = Instant::now();
+        client.send_to(query.as_bytes(), "127.0.0.11:53")?;
+        let (_, resolver) = name_server.recv_from(&mut buffer)?;
+        // The ID, the header of a response, the question, and an A record for its name (RFC 1035, 4.1).
+        let response = [
+            &buffer[..2],
+            b"\x81\x80\0\x01\0\x01\0\0\0\0",
+            &buffer[12..query.len()],
+            b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04",
+            &address,
+        ];
+        name_server.send_to(&response.concat(), resolver)?;
+        let length = client.recv(&mut buffer)?;
+        times.push(started.elapsed());
+        if !buffer[..length].ends_with(&address) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+    }
+    times.sort_unstable();
+    Ok(times[times.len() / 2])
+}
