@@ -30,6 +30,9 @@ pub struct DoctorInput {
     /// Warnings about loops, about devices whose frames pass no ACL, and about an underlay that is not on the swarm's data path.
     #[serde(default)]
     pub device_warnings: Vec<Check>,
+    /// The installation of Docker's plugin, with `host.swarm_setup`.
+    #[serde(default)]
+    pub plugin: doctor::PluginSetup,
 }
 
 /// The body of the response to `POST /v1/doctor`.
@@ -47,12 +50,13 @@ impl Api {
         let mut unserved = self.swarm_problems.borrow().clone();
         unserved.extend(self.daemon.borrow().ignored_services().map(check_ignored_service));
         let device_warnings = device_warnings(&self.daemon.borrow());
+        let plugin = self.plugin_setup.borrow().clone();
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
         let _guard = self.health_check_lock.lock().await;
         let port_conflict_scan = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
-            DoctorInput { setup, spoofing, unserved, device_warnings }
+            DoctorInput { setup, spoofing, unserved, device_warnings, plugin }
         });
         port_conflict_scan.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }

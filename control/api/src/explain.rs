@@ -2,7 +2,6 @@
 //!
 //! The control thread only takes a snapshot of the state; the simulation runs on a blocking thread.
 
-use diagnostics::containers::Labels;
 use diagnostics::explain::{Error, Explanation, Question, Simulator};
 use hyper::StatusCode;
 use serde_json::Value;
@@ -14,7 +13,7 @@ impl Api {
     pub(crate) async fn explain(&self, body: Value) -> Reply {
         let query: Question = body::parse(body)?;
         let simulator = Simulator::of(self.daemon.borrow().switch());
-        let labels = Labels::of(self.daemon.borrow().switch().inventory.model());
+        let labels = crate::names::local(&self.daemon.borrow());
         let result = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
         match result.map_err(ApiResponse::internal)? {
             Ok(explanation) => Ok(ApiResponse::ok(Explanation {

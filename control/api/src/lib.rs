@@ -31,6 +31,7 @@ mod cluster;
 mod doctor;
 mod explain;
 pub mod metrics;
+mod names;
 mod objects;
 mod observe;
 mod openapi;
@@ -41,6 +42,7 @@ mod response;
 mod route;
 pub mod secrets;
 pub mod show;
+pub mod status;
 mod swarm;
 #[cfg(test)]
 mod tests;
@@ -101,6 +103,7 @@ pub struct Api {
     probe_lock: Mutex<()>,
     /// What the swarm watcher last reported that it cannot serve, for `heddle doctor`.
     swarm_problems: RefCell<Vec<::doctor::Check>>,
+    plugin_setup: RefCell<::doctor::PluginSetup>,
     upgrade_sender: Option<UnboundedSender<UpgradeRequest>>,
 }
 
@@ -117,6 +120,7 @@ impl Api {
             health_check_lock: Mutex::default(),
             swarm_problems: RefCell::default(),
             probe_lock: Mutex::default(),
+            plugin_setup: RefCell::new(::doctor::PluginSetup::Running),
             upgrade_sender: None,
         }
     }

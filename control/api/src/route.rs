@@ -14,7 +14,7 @@ use super::cluster::MAX_RECOVER_BYTES;
 use super::records::RecordPath;
 use super::response::{ApiResponse, Reply};
 use super::secrets::Secrets;
-use super::{Api, body, query, redact};
+use super::{Api, body, names, query, redact};
 use crate::show::{self, Topic};
 
 pub(crate) const KINDS: [Kind; 5] =
@@ -47,6 +47,8 @@ enum Target<'a> {
     Cluster(&'a str),
     /// `/v1/swarm` or `/v1/swarm/RESOURCE`.
     Swarm(Option<&'a str>),
+    Names,
+    Status,
     Reload,
     MigrateNetworks,
     Stop,
@@ -125,6 +127,13 @@ impl Api {
             (&Method::PATCH, Target::Object(kind, name)) => self.update(kind, name, body).await,
             (&Method::DELETE, Target::Object(kind, name)) => self.remove(kind, name).await,
             (&Method::POST, Target::AddressCheck(network)) => self.check_addresses(network).await,
+            (&Method::GET, Target::Names) => {
+                Ok(ApiResponse::ok(names::local(&self.daemon.borrow())))
+            }
+            (&Method::PUT, Target::Names) => self.set_names(body),
+            (&Method::GET, Target::Status) => {
+                Ok(ApiResponse::ok(crate::status::Status::of(&self.daemon.borrow())))
+            }
             (&Method::GET, Target::Trace) => self.trace(query),
             (&Method::GET, Target::Observe) => self.observe(query),
             (&Method::GET, Target::ObservedSummary) => self.observed_summary(query),
@@ -156,6 +165,8 @@ impl<'a> Target<'a> {
             | Self::Objects(_)
             | Self::Object(..)
             | Self::ServiceNames
+            | Self::Names
+            | Self::Status
             | Self::Cluster(_)
             | Self::Swarm(_)
             | Self::Doctor
@@ -194,13 +205,15 @@ impl<'a> Target<'a> {
                 None
                 | Some(
                     "services" | "tasks" | "nodes" | "address" | "data-path" | "managers"
-                    | "network" | "problems",
+                    | "network" | "plugin" | "problems",
                 ),
             ) => Self::Swarm(name),
             ("observe", Some("summary")) => Self::ObservedSummary,
             (_, Some(_)) => return None,
             ("observe", _) => Self::Observe,
             ("service-names", _) => Self::ServiceNames,
+            ("names", _) => Self::Names,
+            ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
             ("migrate-networks", _) => Self::MigrateNetworks,
             ("stop", _) => Self::Stop,
@@ -215,15 +228,21 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Responds with the data of a `heddle show` topic. With `?names=containers`, container names replace endpoint names.
+/// Responds with the data of a `heddle show` topic. With `?names=containers`, the names of containers replace those of their endpoints. `?names=user` also gives Docker's names for networks.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
-    let (response, model) =
-        (topic_response(daemon, topic, query)?, daemon.switch().inventory.model());
+    let response = topic_response(daemon, topic, query)?;
+    let model = daemon.switch().inventory.model();
     let labels = match (query::param(query, "names").as_deref(), topic) {
-        // DNS serves both the endpoint's and the container's name, so its records are shown unchanged.
+        // DNS serves both the endpoint's and the container's name, so its records keep theirs.
         (Some("containers"), Topic::Dns) => return Ok(response),
+        (Some("user"), Topic::Dns) => {
+            let labels = names::local(daemon);
+            return Ok(response.map_strings(|text| labels.replace_networks(text)));
+        }
         (Some("containers"), Topic::Services) => Labels::with_remotes(model),
         (Some("containers"), _) => Labels::of(model),
+        (Some("user"), Topic::Services) => names::all(daemon),
+        (Some("user"), _) => names::local(daemon),
         _ => return Ok(response),
     };
     Ok(response.map_strings(|text| labels.replace(text)))

@@ -7,7 +7,7 @@ use cluster::ipam::allocator::AllocError;
 use cluster::state::catalog::{CatalogChange, SwarmObject};
 use cluster::{GrantError, HostId};
 use daemon::{SwarmServices, SwarmTask};
-use doctor::Check;
+use doctor::{Check, PluginSetup};
 use hyper::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -61,6 +61,13 @@ pub(crate) struct SwarmNetwork {
     name: String,
 }
 
+/// The body of `plugin`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct PluginResult {
+    /// Null if the plugin is enabled.
+    error: Option<String>,
+}
+
 /// The body of `problems`.
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct Problems {
@@ -107,6 +114,10 @@ impl Api {
                 let to_check =
                     |Problem { subject, cause, fix }| Check::new("swarm", subject).fail(cause, fix);
                 self.swarm_problems.replace(problems.into_iter().map(to_check).collect());
+            }
+            (&Method::PUT, Some("plugin")) => {
+                let PluginResult { error } = body::parse(body)?;
+                self.plugin_setup.replace(error.map_or(PluginSetup::Done, PluginSetup::Failed));
             }
             (&Method::PUT, Some("tasks")) => {
                 let Tasks { tasks } = body::parse(body)?;

@@ -92,7 +92,8 @@ impl Trace {
             if names_read_at.is_none_or(|time| time.elapsed() > NAME_CACHE_TTL) {
                 let daemon = self.daemon.borrow();
                 let model = daemon.switch().inventory.model();
-                (names, labels) = (Names::of(model), Labels::of(model));
+                names = Names::of(model);
+                labels = crate::names::local(&daemon);
                 names_read_at = Some(Instant::now());
             }
             for packet in self.poll_packets(&names, &labels) {

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod cow_map;
 pub mod descriptor_store;
 pub mod descriptors;
+pub mod display_names;
 pub mod files;
 pub mod hash;
 pub mod host_listeners;

@@ -67,6 +67,12 @@ pub fn is_engine_name(text: &str) -> bool {
     (1..=255).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
+/// Whether a plugin has named an endpoint, or the service of one of its published ports.
+pub fn has_generated_name(object: &str) -> bool {
+    let stem = object.rsplit_once('-').map_or(object, |(stem, _)| stem);
+    is_generated(object, &PLUGIN_PREFIXES) || is_generated(stem, &PLUGIN_PREFIXES)
+}
+
 fn is_generated(endpoint: &str, prefixes: &[&str]) -> bool {
     let id = endpoint.rsplit('-').next().unwrap_or_default();
     prefixes.iter().any(|prefix| endpoint.starts_with(prefix))

@@ -143,7 +143,7 @@ impl Daemon {
         check_ports(self.local.model(), &object)?;
         check_bypassed_rules(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, &name, Some(object))?;
-        tracing::info!(%kind, name, "created");
+        self.log_change(kind, &name, "created");
         log_acl_warnings(self.local.model(), kind, &name);
         Ok(name)
     }
@@ -164,7 +164,7 @@ impl Daemon {
         check_ports(self.local.model(), &object)?;
         check_bypassed_rules(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
-        tracing::info!(%kind, name, "changed");
+        self.log_change(kind, name, "changed");
         log_acl_warnings(self.local.model(), kind, name);
         Ok(())
     }
@@ -186,7 +186,7 @@ impl Daemon {
             self.cluster.clear_cluster_objects(&mut self.local, name);
         }
         self.local.set_object(&mut self.cluster.state, kind, name, None)?;
-        tracing::info!(%kind, name, "removed");
+        self.log_change(kind, name, "removed");
         Ok(())
     }
 

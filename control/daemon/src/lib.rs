@@ -43,6 +43,7 @@ mod keys;
 mod kind;
 mod merge_patch;
 mod migration;
+mod names;
 mod path_probes;
 pub mod plugin_data;
 mod port_conflicts;
@@ -79,6 +80,7 @@ pub struct Daemon {
     logged_override: Option<UnderlayOverride>,
     /// Whether a new process has taken over in a hot restart, after which this process must make no changes.
     has_handed_over: bool,
+    network_names: std::collections::BTreeMap<String, String>,
 }
 
 /// A counting allocator, so that tests can measure the heap allocations of a change.

@@ -129,6 +129,7 @@ impl Daemon {
             path_probes,
             logged_override: None,
             has_handed_over: false,
+            network_names: Default::default(),
         })
     }
 }

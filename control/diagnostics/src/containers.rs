@@ -1,9 +1,11 @@
 //! Maps between container names and the generated names of their network endpoints.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use config::container;
 use model::Model;
+use model::access::Member;
+use serde::{Deserialize, Serialize};
 
 /// A container's attachment to a network: an endpoint that the Docker or CNI plug-in has created.
 #[derive(Debug)]
@@ -11,13 +13,18 @@ pub(crate) struct ContainerEndpoint<'m> {
     pub(crate) endpoint: &'m str,
     pub(crate) network: &'m str,
     container: String,
+    /// The engine's name for the network, or else heddle's.
+    engine_network: &'m str,
 }
 
 /// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK` if that is ambiguous.
 /// An endpoint for which both are ambiguous gets no label.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Labels {
-    by_endpoint: HashMap<String, String>,
+    /// By the endpoint's name.
+    endpoints: BTreeMap<String, String>,
+    /// Docker's name for each network, by heddle's.
+    networks: BTreeMap<String, String>,
 }
 
 impl Labels {
@@ -30,23 +37,43 @@ impl Labels {
     pub fn with_remotes(model: &Model) -> Self {
         let mut labels = Self::assign_labels(model, all_attachments(model).collect());
         // Local endpoints keep the labels that `Self::of` gives them, even if a container on another host has the same name.
-        labels.by_endpoint.extend(Self::of(model).by_endpoint);
+        labels.endpoints.extend(Self::of(model).endpoints);
         labels
     }
 
-    /// Replaces each endpoint name in `text` by its label, also within the service names of published ports (`ENDPOINT-INDEX`).
-    pub fn replace(&self, text: &str) -> String {
-        let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-        let mut relabelled = String::with_capacity(text.len());
-        for piece in text.split_inclusive(is_separator) {
-            let word = piece.trim_end_matches(is_separator);
-            let candidates = [Some(word), word.rsplit_once('-').map(|(endpoint, _)| endpoint)];
-            match candidates.iter().find_map(|name| self.by_endpoint.get_key_value((*name)?)) {
-                Some((endpoint, label)) => relabelled.extend([label, &piece[endpoint.len()..]]),
-                None => relabelled.push_str(piece),
-            }
+    /// Gives a network a label, unless another network has it.
+    pub fn add_network(&mut self, network: &str, label: &str) {
+        if self.find_network(label).is_none() {
+            self.networks.insert(network.to_owned(), label.to_owned());
         }
-        relabelled
+    }
+
+    /// The network with a label.
+    pub fn find_network(&self, label: &str) -> Option<&String> {
+        self.networks.iter().find(|(_, other)| *other == label).map(|(network, _)| network)
+    }
+
+    /// The endpoint with a label.
+    pub fn find_endpoint(&self, label: &str) -> Option<&String> {
+        self.endpoints.iter().find(|(_, other)| *other == label).map(|(endpoint, _)| endpoint)
+    }
+
+    /// The labels of the form `CONTAINER.NETWORK` of one container.
+    pub fn attachments_of(&self, container: &str) -> impl Iterator<Item = &str> {
+        let prefix = format!("{container}.");
+        self.endpoints.values().map(String::as_str).filter(move |label| label.starts_with(&prefix))
+    }
+
+    /// Replaces the name of each endpoint and network in `text` by its label.
+    pub fn replace(&self, text: &str) -> String {
+        base::display_names::replace(text, |word| {
+            self.endpoints.get(word).or_else(|| self.networks.get(word))
+        })
+    }
+
+    /// Like [`Labels::replace`], for networks only.
+    pub fn replace_networks(&self, text: &str) -> String {
+        base::display_names::replace(text, |word| self.networks.get(word))
     }
 
     fn assign_labels(model: &Model, attachments: Vec<ContainerEndpoint<'_>>) -> Self {
@@ -59,17 +86,32 @@ impl Labels {
         let label_entry = |attachment: &ContainerEndpoint<'_>| {
             Some((attachment.endpoint.to_owned(), attachment.names().into_iter().find(is_unique)?))
         };
-        Self { by_endpoint: attachments.iter().filter_map(label_entry).collect() }
+        Self {
+            endpoints: attachments.iter().filter_map(label_entry).collect(),
+            networks: BTreeMap::new(),
+        }
     }
 }
 
 impl<'m> ContainerEndpoint<'m> {
-    fn new(endpoint: &'m str, network: &'m str, aliases: &[String]) -> Option<Self> {
-        Some(Self { endpoint, network, container: container::name(endpoint, aliases)? })
+    fn new(
+        model: &'m Model,
+        member: &Member<'_>,
+        endpoint: &'m str,
+        network: &'m str,
+    ) -> Option<Self> {
+        let engine_network =
+            model.container(endpoint).and_then(|container| container.network.as_deref());
+        Some(Self {
+            endpoint,
+            network,
+            container: member.display_name()?,
+            engine_network: engine_network.unwrap_or(network),
+        })
     }
 
     fn names(&self) -> [String; 2] {
-        [self.container.clone(), format!("{}.{}", self.container, self.network)]
+        [self.container.clone(), format!("{}.{}", self.container, self.engine_network)]
     }
 }
 
@@ -84,6 +126,8 @@ pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerE
     let has_name = |attachment: &ContainerEndpoint<'_>| {
         let pod_name = container::name(attachment.endpoint, alias.as_slice());
         attachment.names().iter().any(|label| label == name || Some(label) == pod_name.as_ref())
+            || name == format!("{}.{}", attachment.container, attachment.network)
+            || model.container(attachment.endpoint).is_some_and(|found| found.names.name == name)
     };
     all_attachments(model).filter(has_name).collect()
 }
@@ -93,14 +137,24 @@ fn is_port_or_service_name(model: &Model, name: &str) -> bool {
 }
 
 fn local_attachments(model: &Model) -> impl Iterator<Item = ContainerEndpoint<'_>> {
-    let specs = model.members().map(|endpoint| &endpoint.spec);
-    specs.filter_map(|spec| ContainerEndpoint::new(&spec.name, &spec.network, &spec.aliases))
+    model.members().filter_map(|endpoint| {
+        ContainerEndpoint::new(
+            model,
+            &Member::local(model, endpoint),
+            &endpoint.spec.name,
+            &endpoint.spec.network,
+        )
+    })
 }
 
 fn all_attachments(model: &Model) -> impl Iterator<Item = ContainerEndpoint<'_>> {
-    let remotes = model.remotes.values().map(|remote| &remote.spec);
-    let remotes = remotes.filter_map(|spec| {
-        ContainerEndpoint::new(spec.name.as_ref()?, &spec.network, &spec.aliases)
+    let remotes = model.remotes.values().filter_map(|remote| {
+        ContainerEndpoint::new(
+            model,
+            &Member::remote(model, remote),
+            remote.spec.name.as_ref()?,
+            &remote.spec.network,
+        )
     });
     local_attachments(model).chain(remotes)
 }

@@ -14,6 +14,22 @@ use crate::{Check, Node, PROBE_TIMEOUT};
 /// The managed plug-in that `host.swarm_setup` installs.
 const SWARM_PLUGIN: &str = "heddle:swarm";
 
+/// How far the daemon is with installing Docker's plugin.
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, serde::Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PluginSetup {
+    /// The first attempt has not ended.
+    Running,
+    /// The last attempt's error. The daemon tries again.
+    Failed(String),
+    /// The daemon has seen it enabled.
+    #[default]
+    Done,
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Plugin {
@@ -24,6 +40,8 @@ struct Plugin {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Info {
+    #[serde(default)]
+    server_version: String,
     swarm: Swarm,
 }
 
@@ -56,20 +74,30 @@ struct NodeStatus {
     addr: String,
 }
 
-pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
+pub(crate) async fn describe(socket: &Path) -> Option<String> {
+    let Info { server_version, swarm } = get_json(&AsyncClient::at(socket), "/info").await.ok()?;
+    let role = match (&*swarm.local_node_state, swarm.control_available) {
+        ("active", true) => ", swarm manager",
+        ("active", false) => ", swarm worker",
+        _ => "",
+    };
+    Some(format!("Docker {server_version}{role}"))
+}
+
+pub(crate) async fn check(node: &Node, health: &Health, setup: &PluginSetup) -> Vec<Check> {
     let mut checks: Vec<_> = node.docker.as_deref().map(check_local_driver).into_iter().collect();
     let Some(socket) = &node.swarm else { return checks };
     let docker_api = AsyncClient::at(socket);
     let (plugins, info) =
         tokio::join!(get_json(&docker_api, "/plugins"), get_json(&docker_api, "/info"));
-    let (plugins, Info { swarm }): (Vec<Plugin>, _) = match (plugins, info) {
+    let (plugins, Info { swarm, .. }): (Vec<Plugin>, _) = match (plugins, info) {
         (Ok(plugins), Ok(info)) => (plugins, info),
         (Err(reason), _) | (_, Err(reason)) => {
             checks.push(Check::new("docker", socket.display()).skip(reason));
             return checks;
         }
     };
-    checks.extend(node.swarm_setup.then(|| check_managed_plugin(&plugins)));
+    checks.extend(node.swarm_setup.then(|| check_managed_plugin(&plugins, setup)));
     if swarm.local_node_state == "active" {
         checks.push(check_local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {
@@ -94,12 +122,21 @@ fn check_local_driver(socket: &Path) -> Check {
     }
 }
 
-fn check_managed_plugin(plugins: &[Plugin]) -> Check {
+fn check_managed_plugin(plugins: &[Plugin], setup: &PluginSetup) -> Check {
     let check = Check::new("plugin", SWARM_PLUGIN);
-    match plugins.iter().find(|plugin| plugin.name == SWARM_PLUGIN) {
-        Some(Plugin { enabled: true, .. }) => check.ok("enabled"),
-        Some(_) => check.fail("disabled in Docker", format!("docker plugin enable {SWARM_PLUGIN}")),
-        None => check.fail(
+    match (plugins.iter().find(|plugin| plugin.name == SWARM_PLUGIN), setup) {
+        (Some(Plugin { enabled: true, .. }), _) => check.ok("enabled"),
+        (_, PluginSetup::Running) => {
+            check.skip("heddle is installing it, which takes a few seconds")
+        }
+        (_, PluginSetup::Failed(error)) => check.fail(
+            format!("cannot be installed: {error}"),
+            "remove that cause; heddle keeps trying",
+        ),
+        (Some(_), _) => {
+            check.fail("disabled in Docker", format!("docker plugin enable {SWARM_PLUGIN}"))
+        }
+        (None, _) => check.fail(
             "missing in Docker, so swarm tasks cannot use heddle's networks",
             "systemctl restart heddle, which installs it",
         ),

@@ -36,6 +36,7 @@ use std::time::Duration;
 use protocols::path_probe::{Path, PathResult};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use docker::PluginSetup;
 pub use docker_networks::check_docker_networks;
 pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
@@ -72,6 +73,11 @@ pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (resolvers, peers) = runtime
         .block_on(async { tokio::join!(resolvers::check(setup), peers::check(setup, daemon)) });
+    Ok([run_without_probes(setup, daemon), resolvers, peers].concat())
+}
+
+/// Runs the checks that send no packets.
+pub fn run_without_probes(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let ports = match daemon {
         Daemon::Inaccessible => {
             vec![Check::new("port", "all").skip("heddle's own sockets are known only by its API")]
@@ -85,10 +91,8 @@ pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
         firewall::check(setup, daemon),
         ports,
         host::check_subnets(setup),
-        resolvers,
-        peers,
     ];
-    Ok(check_groups.into_iter().flatten().collect())
+    check_groups.concat()
 }
 
 /// Spawns all `tasks` concurrently, and returns a future that yields their results in order.

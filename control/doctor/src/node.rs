@@ -40,10 +40,21 @@ impl Node {
 
     /// Runs the checks. Without a daemon, only disk space is checked. Fails if the async runtime cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
+        self.check_during(&docker::PluginSetup::Done)
+    }
+
+    /// The version of the Docker Engine that heddle serves and its role in a swarm, if it responds.
+    pub fn describe_engine(&self) -> Option<String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        runtime.block_on(docker::describe(self.swarm.as_ref()?))
+    }
+
+    /// Like [`Node::check`], for a daemon that may still be installing Docker's plugin.
+    pub fn check_during(&self, plugin: &docker::PluginSetup) -> io::Result<Vec<Check>> {
         let mut checks = vec![check_disk(&self.state)];
         if let Some(health) = &self.cluster {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            checks.extend(runtime.block_on(docker::check(self, health)));
+            checks.extend(runtime.block_on(docker::check(self, health, plugin)));
             checks.extend(membership::check(health));
         }
         Ok(checks)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The output of `heddle doctor --json`. Keys are stable; later versions only add keys and checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Report {
-    /// The checks, in the order in which they are printed.
+    /// The checks, in the order in which they were made.
     pub checks: Vec<Check>,
 }
 
@@ -94,7 +94,9 @@ impl Display for Report {
         let label_of = |check: &Check| format!("{} {}", check.check, check.subject);
         let widths = self.checks.iter().map(|check| label_of(check).chars().count());
         let label_width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
-        for check in &self.checks {
+        let order = [Status::Failed, Status::Warning, Status::Skipped, Status::Ok];
+        let with_status = |status| self.checks.iter().filter(move |check| check.status == status);
+        for check in order.into_iter().flat_map(with_status) {
             let status = match check.status {
                 Status::Ok => "ok",
                 Status::Warning => "warning",

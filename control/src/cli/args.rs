@@ -14,7 +14,7 @@ use super::object_flags::{EndpointKeys, NetworkKeys, PeerKeys};
 use super::objects::{Object, Remotes, Services};
 use super::show::Show;
 
-/// A userspace virtual switch for containers, with one process per host.
+/// Networks, encryption and a firewall for containers and virtual machines.
 ///
 /// Exit codes: 0 success, 1 failure, 2 usage or configuration error.
 #[derive(Debug, Parser)]
@@ -54,6 +54,12 @@ pub(super) enum Command {
     /// from the swarm's nodes. There is a bridge network `default`. A file with settings of its own
     /// is not changed.
     Setup(super::setup::Options),
+    /// Show this host, its networks, containers and services, and any problems.
+    Status {
+        /// Print all of it as JSON.
+        #[arg(long)]
+        json: bool,
+    },
     /// Validate a configuration file and print a summary of it.
     ///
     /// Each error is reported with its line, the value found and the value expected.
@@ -62,36 +68,32 @@ pub(super) enum Command {
         #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
         config: PathBuf,
     },
-    /// Check this host: kernel features, devices, firewall, ports, subnets, resolvers and the paths
-    /// to peers.
+    /// Check this host and the paths to its peers, and print a fix for each problem.
     ///
-    /// Prints one line per check, with the fix, and exits with 1 if a check fails. It checks the
+    /// Covers kernel features, devices, firewall, ports, subnets and resolvers. Prints problems first, and exits with 1 if a check fails. It checks the
     /// objects of the running daemon, or else the configuration file. It sends probes to peers and
     /// resolvers, and changes nothing. Checks that need more privileges are reported as skipped.
     Doctor(Doctor),
-    /// Build a test topology of network namespaces, send real traffic through it and report the
-    /// results.
+    /// Try heddle between network namespaces, beside a Linux bridge.
     ///
     /// Network namespaces on this machine stand in for containers and generate traffic with the
     /// kernel's stack. The Linux bridge runs alongside heddle for comparison. Everything is removed
     /// afterwards. Requires root.
     Lab(Lab),
-    /// Run captured frames through the pipeline offline and write each port's output as a capture.
+    /// Run captured frames through the pipeline offline, and capture its output.
     ///
     /// No device is opened: every configured port is backed by a capture file. The capture
     /// timestamps drive the clock, so the same input always gives the same output.
     Replay(Replay),
     /// Show the state and counters of the running daemon.
     Show(Show),
-    /// Monitor the running daemon in a terminal: rates, drops and their reasons, workers, peers,
-    /// services, connections and packet traces.
+    /// Watch rates, drops, workers, peers, services and connections in a terminal.
     ///
     /// The bottom line lists the key bindings. Rows are sorted by the marked column.
     Top(Top),
-    /// Trace live packets through the pipeline: each step, the matching table entry and the
-    /// verdict.
+    /// Show each step of live packets in the pipeline, with its verdict.
     Trace(Trace),
-    /// List recent connections and follow new ones, with their names, verdicts and bytes.
+    /// List recent connections and follow new ones, with names, verdicts and bytes.
     ///
     /// Endpoints with access rules are always logged, and others while this command runs. The column AT says which end has logged a
     /// connection. The bytes of one that is still open end in a plus sign.
@@ -99,16 +101,14 @@ pub(super) enum Command {
     /// Make access rules or a map from the logged connections.
     #[command(subcommand)]
     Policy(super::observe::Policy),
-    /// Simulate a packet step by step and, if it is dropped, report what must change for it to
-    /// pass. No packet is sent and no state changes.
+    /// Show what would happen to a packet, and what would let it pass.
     ///
-    /// `heddle explain tcp web-1 10.0.9.66:80` queries the running daemon, with its learned MAC
+    /// No packet is sent and no state changes. `heddle explain tcp web-1 10.0.9.66:80` queries the running daemon, with its learned MAC
     /// addresses and tracked connections; `--config` uses a configuration file instead. Source and
     /// destination are IP addresses, or names of endpoints and services in the sender's network.
     /// Ports, MAC addresses and the ingress port are derived from them.
     Explain(Explain),
-    /// Capture received, transmitted and dropped frames on one port or on all ports. Dropped frames
-    /// carry the reason as a comment.
+    /// Capture frames on one port or on all, with the reason for each drop.
     ///
     /// With -w, writes pcapng for Wireshark; otherwise prints one line per frame. Ctrl-C ends the
     /// capture cleanly. A frame that the pipeline drops is one record with its drop reason. If a
@@ -147,7 +147,7 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Give each network a device of its own, on a host that was upgraded from 0.2.0 or earlier.
+    /// Give each network its own device, after an upgrade from 0.2.0 or earlier.
     ///
     /// Until then all networks use the device `heddle-out`. Rules for that device stop matching
     /// afterwards, so first check what `heddle doctor` lists. Connections go on.
@@ -156,12 +156,12 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Create, update, remove and list networks at run time.
+    /// Create, update, remove and list networks.
     ///
     /// They persist until removed. Networks defined in the configuration file are read-only here.
     #[command(subcommand)]
     Network(Object<NetworkKeys>),
-    /// Create, update, remove and list endpoints at run time.
+    /// Manage endpoints: the attachments of containers to networks.
     ///
     /// They persist until removed. Endpoints defined in the configuration file are read-only here.
     #[command(subcommand)]
@@ -171,20 +171,18 @@ pub(super) enum Command {
     /// A guest is an endpoint: `heddle endpoint` lists, changes and removes it.
     #[command(subcommand)]
     Guest(super::guest::GuestCommand),
-    /// Create, update, remove and list peers at run time: other hosts that share a network with
-    /// this one.
+    /// Manage the other hosts of an overlay network, without a cluster.
     ///
     /// They persist until removed. Peers defined in the configuration file are read-only here.
     #[command(subcommand)]
     Peer(Object<PeerKeys>),
-    /// Create, move, remove and list remotes at run time: endpoints on other hosts.
+    /// Manage the endpoints of other hosts, without a cluster.
     ///
     /// They persist until removed. Remotes defined in the configuration file are read-only here.
     /// The list shows all addresses in overlay networks, local and remote.
     #[command(subcommand)]
     Remote(Remotes),
-    /// Create, update, remove and list services at run time: load-balanced groups of backends that
-    /// clients reach at one address.
+    /// Manage services: load-balanced backends behind one address or port.
     ///
     /// They persist until removed. Services defined in the configuration file are read-only here.
     #[command(subcommand)]

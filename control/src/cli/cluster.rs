@@ -142,7 +142,7 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
         Cluster::RotateCa => rotate_ca(client),
         Cluster::Backup { file } => backup(client, &file),
         Cluster::Recover { from } => recover(client, from.as_deref()),
-        Cluster::Status { json } => print_topic(Topic::Cluster, client.fetch("/v1/cluster")?, json),
+        Cluster::Status { json } => print_topic(client, Topic::Cluster, json, false),
     }
 }
 

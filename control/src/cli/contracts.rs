@@ -11,7 +11,7 @@ use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {
-    /// Print the schema of the configuration file, of the API or of `heddle doctor --json`.
+    /// Print the schema of the configuration file, the API or `doctor --json`.
     Schema {
         /// The schema to print.
         of: Schema,

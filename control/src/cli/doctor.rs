@@ -21,6 +21,9 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
         let results = doctor::run(&setup, &daemon);
         checks.extend(results.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
     }
+    if !options.json {
+        use_display_names(&Client::new(api)?, &mut checks);
+    }
     let report = Report { checks };
     let print_result = if options.json { print_json(&json!(report)) } else { print(&report) };
     // Failed checks must give a failure exit code even if the reader closed standard output early.
@@ -28,6 +31,27 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
         Err(error) if error != Failure::enough() => Err(error),
         _ if report.count(Status::Failed) > 0 => Err(Failure::shown()),
         _ => Ok(()),
+    }
+}
+
+/// The failures and warnings that can be found at once.
+pub(super) fn problems_without_probes(client: &Client) -> Result<Vec<Check>, client::Error> {
+    let input: DoctorInput = serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
+    let mut checks = check_objects(client, &input)?;
+    if input.setup.netns == Setup::current_netns() {
+        checks.extend(doctor::run_without_probes(&input.setup, &Daemon::Running(Ok(Vec::new()))));
+    }
+    checks.retain(|check| matches!(check.status, Status::Failed | Status::Warning));
+    use_display_names(client, &mut checks);
+    Ok(checks)
+}
+
+fn use_display_names(client: &Client, checks: &mut [Check]) {
+    let names = super::names::fetch(client);
+    for Check { subject, detail, fix, .. } in checks {
+        for text in [subject, detail].into_iter().chain(fix) {
+            *text = names.replace(text);
+        }
     }
 }
 
@@ -72,7 +96,7 @@ fn load_setup(
     };
     checks.push(file_check);
     checks.extend(doctor::check_bridge_acls(&model));
-    checks.extend(check_node(Ok(Node::new(&config.host, None))));
+    checks.extend(check_node(Ok(Node::new(&config.host, None)), &doctor::PluginSetup::Done));
     let daemon_state = match is_not_running(&error) {
         true => Daemon::Stopped(path_probe::Path::all(&model)),
         false => Daemon::Inaccessible,
@@ -87,32 +111,40 @@ fn query_daemon(
     checks: &mut Vec<Check>,
 ) -> Result<Option<(Setup, Daemon)>, client::Error> {
     let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
-    let DoctorInput { setup, spoofing, unserved, device_warnings, .. } =
-        serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
-    if setup.netns != Setup::current_netns() {
+    let input: DoctorInput = serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
+    if input.setup.netns != Setup::current_netns() {
         checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));
         return Ok(None);
     }
     checks.push(check.ok("running; its objects are checked in place of the file"));
-    checks.extend(device_warnings);
-    checks.extend(spoofing.iter().map(SpoofingEndpoint::check));
-    checks.extend(unserved);
-    checks.extend(check_node(fetch_node(&client)));
-    checks.extend(doctor::check_docker_networks(&client)?);
-    if let Ok(node) = fetch_node(&client) {
-        checks.extend(doctor::check_swarm_networks(&client, &node)?);
-    }
+    checks.extend(check_objects(&client, &input)?);
     let paths = probe_paths(&client).map_err(|error| format!("cannot send probes: {error}"));
-    Ok(Some((setup, Daemon::Running(paths))))
+    Ok(Some((input.setup, Daemon::Running(paths))))
 }
 
-fn fetch_node(client: &Client) -> Result<Node, client::Error> {
+fn check_objects(client: &Client, input: &DoctorInput) -> Result<Vec<Check>, client::Error> {
+    let mut checks = input.device_warnings.clone();
+    checks.extend(input.spoofing.iter().map(SpoofingEndpoint::check));
+    checks.extend(input.unserved.clone());
+    let node = fetch_node(client);
+    let swarm_checks = match &node {
+        Ok(node) => doctor::check_swarm_networks(client, node)?,
+        Err(_) => Vec::new(),
+    };
+    checks.extend(check_node(node, &input.plugin));
+    checks.extend(doctor::check_docker_networks(client)?);
+    checks.extend(swarm_checks);
+    Ok(checks)
+}
+
+pub(super) fn fetch_node(client: &Client) -> Result<Node, client::Error> {
     Ok(serde_json::from_value(client.fetch("/v1/cluster/health")?)?)
 }
 
-fn check_node(node: Result<Node, client::Error>) -> Vec<Check> {
+fn check_node(node: Result<Node, client::Error>, plugin: &doctor::PluginSetup) -> Vec<Check> {
     let checks = node.map_err(|error| error.to_string());
-    let checks = checks.and_then(|node| node.check().map_err(|error| error.to_string()));
+    let checks =
+        checks.and_then(|node| node.check_during(plugin).map_err(|error| error.to_string()));
     checks.unwrap_or_else(|reason| vec![Check::new("membership", "this host").skip(reason)])
 }
 

@@ -91,8 +91,13 @@ pub(super) fn run(client: &Client, command: GuestCommand) -> Result<(), Failure>
 
 /// Creates a guest. It is removed again if it gets no TAP.
 fn create(client: &Client, body: &Value) -> Result<Guest, Failure> {
-    let Inspected { guest, waiting } =
-        parse(client.call(Method::POST, "/v1/endpoints", Some(body))?)?;
+    let request = super::names::Request {
+        method: Method::POST,
+        collection: "endpoints",
+        name: None,
+        body: Some(body.clone()),
+    };
+    let Inspected { guest, waiting } = parse(request.send(client)?)?;
     if let Some(reason) = waiting {
         client.call(Method::DELETE, &path(&guest.port.name), None)?;
         return Err(Failure::failed(format!("cannot create the TAP: {reason}")));
@@ -141,6 +146,7 @@ fn describe(client: &Client, guest: &Guest, format: Option<Hypervisor>) -> Resul
         Some(Hypervisor::Qemu) => print(qemu),
         Some(Hypervisor::Libvirt) => print(libvirt),
         None => {
+            let network = super::names::fetch(client).replace(network);
             let addresses: String =
                 addresses.iter().flat_map(|ip| [" ".to_owned(), ip.to_string()]).collect();
             print(format!(

@@ -11,8 +11,10 @@ mod doctor;
 mod explain;
 mod generate;
 mod guest;
+mod help;
 mod lab;
 mod log;
+mod names;
 mod object_flags;
 mod objects;
 mod observe;
@@ -24,6 +26,7 @@ mod setup;
 mod setup_podman;
 mod setup_pods;
 mod show;
+mod status;
 mod top;
 mod trace;
 
@@ -78,7 +81,13 @@ fn run_cni(api: &Path) -> Result<(), Failure> {
 fn parse_arguments(commit: Option<&str>) -> Arguments {
     let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
     let version: &str = format!("{}{commit}", env!("CARGO_PKG_VERSION")).leak();
-    let matches = Arguments::command().version(version).get_matches_from(argv());
+    let argv = argv();
+    let mut command = Arguments::command().version(version);
+    // `-h` keeps clap's plain list, which scripts can parse.
+    if !argv.iter().any(|argument| argument == "-h") {
+        command = help::with_groups(command);
+    }
+    let matches = command.get_matches_from(argv);
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
@@ -106,6 +115,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Setup(options) => setup::run(&options),
+        Command::Status { json } => status::run(&connect()?, json),
         Command::Check { config } => print(check::check(&config)?),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),

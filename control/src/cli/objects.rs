@@ -9,6 +9,7 @@ use client::service_flags::{ServiceKeys, backend_name};
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::names::Request;
 use super::object_flags::{Keys, RemoteKeys};
 use super::show::print_topic;
 use super::{Failure, print, print_json};
@@ -40,8 +41,11 @@ pub(super) enum Object<K: Args> {
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// List all objects and their origin.
+    /// List the objects.
     Ls {
+        /// Show all columns, and heddle's internal objects.
+        #[arg(short, long)]
+        all: bool,
         /// Print JSON.
         #[arg(long)]
         json: bool,
@@ -95,7 +99,7 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
             if let Some((key, default)) = K::DEFAULT_SETTING {
                 body.entry(key).or_insert_with(|| default.into());
             }
-            submit_object(client, Method::POST, &format!("/v1/{}", K::API_PATH), &name, body.into())
+            submit_object(client, &request::<K>(Method::POST, None, Some(body.into())), &name)
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.to_json();
@@ -103,14 +107,15 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
             update::<K>(client, &name, body.into())
         }
         Object::Rm { names } => {
-            let delete = |name: &String| client.call(Method::DELETE, &object_path::<K>(name), None);
-            Ok(names.iter().try_for_each(|name| delete(name).map(drop))?)
+            for name in names {
+                request::<K>(Method::DELETE, Some(name), None).send(client)?;
+            }
+            Ok(())
         }
-        Object::Ls { json } => {
-            let topic = K::LIST_TOPIC;
-            print_topic(topic, client.fetch(&format!("/v1/{}", topic.name()))?, json)
+        Object::Ls { json, all } => print_topic(client, K::LIST_TOPIC, json, all),
+        Object::Inspect { name } => {
+            print_json(&request::<K>(Method::GET, Some(name), None).send(client)?)
         }
-        Object::Inspect { name } => print_json(&client.fetch(&object_path::<K>(&name))?),
     }
 }
 
@@ -139,27 +144,22 @@ pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Fail
     update::<ServiceKeys>(client, &name, json!({ "backends": { backend: { "state": state } } }))
 }
 
-fn object_path<K: Keys>(name: &str) -> String {
-    format!("/v1/{}/{name}", K::API_PATH)
+fn request<K: Keys>(method: Method, name: Option<String>, body: Option<Value>) -> Request<'static> {
+    Request { method, collection: K::API_PATH, name, body }
 }
 
 fn update<K: Keys>(client: &Client, name: &str, patch: Value) -> Result<(), Failure> {
-    submit_object(client, Method::PATCH, &object_path::<K>(name), name, patch)
+    submit_object(client, &request::<K>(Method::PATCH, Some(name.to_owned()), Some(patch)), name)
 }
 
 /// Creates or updates an object and prints it. Warns about new access rules that can match nothing.
-fn submit_object(
-    client: &Client,
-    method: Method,
-    path: &str,
-    name: &str,
-    body: Value,
-) -> Result<(), Failure> {
-    let verb = if method == Method::POST { "created" } else { "updated" };
-    let object = client.call(method, path, Some(&body))?;
+fn submit_object(client: &Client, request: &Request<'_>, name: &str) -> Result<(), Failure> {
+    let verb = if request.method == Method::POST { "created" } else { "updated" };
+    let object = request.send(client)?;
     let is_terminal = std::io::stdout().is_terminal();
     if is_terminal { print(summary(verb, name, &object)) } else { print_json(&object) }?;
-    if body.get("acl").is_some() {
+    if request.body.as_ref().is_some_and(|body| body.get("acl").is_some()) {
+        let name = object["name"].as_str().unwrap_or(name);
         let rules = client.fetch(&format!("/v1/{}", Topic::Rules.name()))?;
         let view: rules::View = serde_json::from_value(rules).map_err(Failure::version_mismatch)?;
         let object_rules =

@@ -17,9 +17,12 @@ use super::{Failure, print, print_json};
 
 #[derive(Debug, Args)]
 pub(super) struct Show {
-    /// The topic to show.
+    /// The topic to show. Without one, the topics are listed.
     #[arg(value_parser = topic_parser())]
-    topic: Topic,
+    topic: Option<Topic>,
+    /// Show all columns, and heddle's internal ports and networks.
+    #[arg(short, long)]
+    all: bool,
     /// Print the API response, whose keys are stable; with --watch, one line per refresh.
     #[arg(long)]
     json: bool,
@@ -68,13 +71,20 @@ const ANSI_ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
 const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
-    let topic = arguments.topic;
+    let Some(topic) = arguments.topic else {
+        let lines = TOPIC_HELP.map(|(topic, help)| format!("  {:13}{help}\n", topic.name()));
+        return print(format!(
+            "Usage: heddle show TOPIC [--all] [--json] [--watch]\n\n{}",
+            lines.concat()
+        ));
+    };
     let limit = arguments.limit.map(|limit| format!("limit={limit}"));
-    let names_param = (!arguments.json).then(|| "names=containers".to_owned());
+    let names_param = (!arguments.json).then(|| "names=user".to_owned());
     let query = Vec::from_iter(limit.into_iter().chain(names_param)).join("&");
     let path = format!("/v1/{}?{query}", topic.name());
     match (arguments.watch, arguments.json) {
-        (None, json) => print_topic(topic, client.fetch(&path)?, json),
+        (None, true) => print_json(&client.fetch(&path)?),
+        (None, false) => print(to_text(&render(topic, client.fetch(&path)?)?, arguments.all)),
         (Some(interval), json) if interval < MIN_WATCH_INTERVAL => {
             let flag = if json { "--json --watch" } else { "--watch" };
             Err(Failure::wrong(format!(
@@ -85,12 +95,18 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
             print(client.fetch(&path)?)?;
             std::thread::sleep(interval.duration());
         },
-        (Some(interval), false) => watch(client, topic, &path, interval),
+        (Some(interval), false) => watch(client, topic, &path, interval, arguments.all),
     }
 }
 
 /// Refreshes a topic: in place on a terminal, and otherwise by appending.
-fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Result<(), Failure> {
+fn watch(
+    client: &Client,
+    topic: Topic,
+    path: &str,
+    interval: Interval,
+    all: bool,
+) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
     let mut last_sample: Option<(Instant, Table)> = None;
     loop {
@@ -101,7 +117,7 @@ fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Resul
                 let text =
                     table.with_rates(last_sample.as_ref().map(|(time, old)| (now - *time, old)));
                 last_sample = Some((now, table));
-                text.to_string()
+                to_text(&Shown::Counts(text), all)
             }
         };
         if is_terminal {
@@ -136,8 +152,20 @@ fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
     topic.shown(body).map_err(Failure::version_mismatch)
 }
 
-pub(super) fn print_topic(topic: Topic, body: Value, json: bool) -> Result<(), Failure> {
-    if json { print_json(&body) } else { print(render(topic, body)?) }
+fn to_text(shown: &Shown, all: bool) -> String {
+    match shown {
+        Shown::Counts(table) if all => format!("{table:#}"),
+        _ => shown.to_string(),
+    }
+}
+
+pub(super) fn print_topic(
+    client: &Client,
+    topic: Topic,
+    json: bool,
+    all: bool,
+) -> Result<(), Failure> {
+    run(client, &Show { topic: Some(topic), all, json, watch: None, limit: None })
 }
 
 #[cfg(test)]

@@ -285,7 +285,7 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     };
     wait_for_names(&[address(0), address(1)]);
     assert_eq!(cluster.inspect(2, "service", "names")["host"], "*");
-    let listing = cluster.run(2, "show services");
+    let listing = cluster.run(2, "show services --all");
     let rows: Vec<_> = listing.lines().filter(|line| line.contains("names")).collect();
     assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{listing}");
 

@@ -160,7 +160,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
     assert_error(cni_add(json!({ "portMappings": clashing_ports })), 100, &["8080"]);
-    let listing = testbed.on(0).run("show services");
+    let listing = testbed.on(0).run("show services --all");
     assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
     assert_eq!(runtime.run("DEL", &front, &with_runtime_config(&runtime_config)), Ok(Value::Null));
@@ -192,7 +192,7 @@ fn ten_thousand_port_mappings_become_one_port_range_on_their_host_ip() {
     let config = cni_config(&testbed, json!({ "runtimeConfig": { "portMappings": mappings } }));
     let server = testbed.add_namespace("server");
     runtime.run("ADD", &server, &config).unwrap();
-    let listing = testbed.on(0).run("show services");
+    let listing = testbed.on(0).run("show services --all");
     assert_eq!(listing.matches("127.0.0.1:").count(), 1, "{listing}");
     assert_contains(&listing, "127.0.0.1:10000-19999 host");
 

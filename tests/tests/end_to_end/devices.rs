@@ -39,7 +39,7 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         testbed.set_mtu("b", 1280);
         wait_until("heddle warns again", || testbed.log().matches(MTU_WARNING).count() == 2);
         // Lowering the network's MTU also clears the warning.
-        assert_contains(&testbed.run("show ports"), &format!(", but {MTU_WARNING}"));
+        assert_contains(&testbed.run("show ports --all"), &format!(", but {MTU_WARNING}"));
         testbed.reload(plan_with(kind, "mtu = 1280"));
         wait_until("the reload is applied", || testbed.port("b").reason.as_deref().is_none());
         assert_idle(&mut testbed, kind, 0);

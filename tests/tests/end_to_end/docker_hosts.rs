@@ -42,7 +42,7 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     first.run("docker rename one uno");
     second.retry("docker exec two wget -qO- uno && ! docker exec two wget -qO- one");
 
-    let network = first.run("heddle network ls | grep 10.72.0.0 | cut -d ' ' -f 1");
+    let network = first.retry("heddle network inspect net | grep -m 1 -o 'docker-net-[0-9a-f]*'");
     assert!(network.starts_with("docker-net-") && !network.contains('\n'), "{network}");
     let backend_flags = "--backend blue --backend two";
     first.run(&format!(
@@ -79,8 +79,8 @@ fn check_names_in_diagnostics(host: &Machine) {
     for (command, name) in [
         ("show ports", "two"),
         ("show services", "uno"),
-        ("trace --count 1 port two", "two in docker-net-"),
-        ("explain tcp two uno:80", "two in docker-net-"),
+        ("trace --count 1 port two", "two in net,"),
+        ("explain tcp two uno:80", "two in net,"),
     ] {
         assert_contains(&host.run(&format!("heddle {command}")), name);
     }

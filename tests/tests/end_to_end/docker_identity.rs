@@ -38,7 +38,7 @@ fn images_copies_and_one_off_containers_get_no_names_or_clients() {
             "heddle service create {name} --network app --port 80 --backend {selector}"
         ));
         let backends = host.run(&format!(
-            "heddle show services | awk '$2 == \"{name}\" {{ print $6 }}' | sed 's/^shop.api.1$/api/' | sort | xargs"
+            "heddle show services --all | awk '$2 == \"{name}\" {{ print $6 }}' | sed 's/^shop.api.1$/api/' | sort | xargs"
         ));
         assert_eq!(backends, expected, "{selector}");
     }

@@ -98,6 +98,7 @@ mod shared_subnet;
 mod shared_target;
 mod soak;
 mod stacks;
+mod status;
 mod swarm;
 mod swarm_faults;
 mod swarm_networks;

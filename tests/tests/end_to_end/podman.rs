@@ -230,7 +230,7 @@ fn networks_that_were_removed_while_heddle_was_stopped_are_replaced() {
     podman.run("systemctl restart heddle.service");
     assert_eq!(podman.create_network("name", "--subnet 10.64.0.0/14"), "10.64.0.0/14");
     assert_eq!(podman.create_network("own", ""), "10.68.0.0/24");
-    let names = podman.run("heddle show networks | awk '$2 == \"api\" { print $1 }'");
+    let names = podman.run("heddle show networks --all | awk '$2 == \"api\" { print $1 }'");
     assert_eq!(names, "kept\nname\nown");
 }
 

@@ -47,7 +47,7 @@ fn xdp_counts_redirected_and_passed_frames() {
     assert!(taken >= pings && passed < pings / 2, "heddle's: {taken} taken, {passed} passed");
     let [taken, passed] = ["taken", "passed"].map(|name| format!("port.{NIC}.xdp.{name} "));
     let description = "  Frames that the XDP program passed to the kernel";
-    assert_contains_all(&testbed.run("show counters"), &[&taken, &passed, description]);
+    assert_contains_all(&testbed.run("show counters --all"), &[&taken, &passed, description]);
     for defect in ["tx_invalid", "foreign", "quarantined"] {
         assert_eq!(testbed.show("counters")["ports"][NIC]["af_xdp"][defect], 0, "{defect}");
     }

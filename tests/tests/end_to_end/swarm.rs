@@ -104,7 +104,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
         result.inspect_err(|error| assert_contains(error, "is in use by task")).ok()
     });
     wait_within("the network's objects are removed", CONVERGENCE_TIMEOUT, || {
-        (0..2).all(|host| !testbed.on(host).run("network ls").contains("docker-"))
+        (0..2).all(|host| !testbed.on(host).run("network ls --json").contains("docker-"))
     });
 }
 

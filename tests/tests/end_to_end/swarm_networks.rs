@@ -84,7 +84,7 @@ fn the_swarms_list_of_networks_decides_their_settings_routes_and_removal() {
     manager.retry("docker network rm closed");
     worker.retry("! docker network ls | grep chosen");
     for host in [worker, manager] {
-        host.retry(&format!("! heddle network ls | grep -e chosen -e {closed}"));
+        host.retry(&format!("! heddle network ls --json | grep -e chosen -e {closed}"));
     }
     testbed.hosts.iter().for_each(Machine::remove_containers);
 }

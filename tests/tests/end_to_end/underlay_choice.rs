@@ -14,7 +14,7 @@ fn the_underlay_follows_the_default_route_and_then_the_data_path() {
     let [host] = &testbed.hosts;
     host.run(&format!("ip route delete default && heddle setup && ! grep device {CONFIG}"));
     host.start_heddle();
-    host.run("heddle show ports | grep 'no default route'");
+    host.run("heddle show ports --all | grep 'no default route'");
     host.run("(heddle doctor; true) | grep '^warning *device underlay'");
     host.run("heddle network create far --driver overlay --subnet 10.0.9.0/24");
     host.run(&format!("{ADD_CARD} && ip route add default via 198.51.100.1"));
@@ -30,7 +30,7 @@ fn the_underlay_follows_the_default_route_and_then_the_data_path() {
     host.run("ip link delete eth1");
     host.start_heddle();
     report_data_path(host, "198.51.100.11", "192.0.2.11");
-    host.run("heddle show ports | grep 'there is no device `eth1`'");
+    host.run("heddle show ports --all | grep 'there is no device `eth1`'");
     host.run(ADD_CARD);
     wait_for_underlay(host, "eth1", "198.51.100.11");
     host.run("ip -4 address flush dev eth1 && ip address add 198.51.100.67/24 dev eth1");

@@ -40,9 +40,9 @@ pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
 
 fn show_route(topic: Topic, path: &str) -> Operation {
     let summary = format!("Get the data of `heddle show {}`.", topic.name());
-    let names_help = "Show the names of containers in place of those of their endpoints.";
+    let names_help = "Replace generated names: `containers` those of endpoints, and `user` also those of networks.";
     let operation = Operation::new("get", path, &summary)
-        .query("names", names_help, json!({ "enum": ["containers"] }))
+        .query("names", names_help, json!({ "enum": ["containers", "user"] }))
         .returns(schema_ref(topic.name()));
     match topic {
         Topic::Fdb
@@ -161,6 +161,8 @@ fn swarm_routes() -> Vec<Operation> {
         put("services", "Make the cluster's services match those of a swarm.")
             .body(request::<SwarmServices>())
             .returns(response::<SubmitResult>()),
+        put("plugin", "Report an attempt to install the plugin.")
+            .body(request::<crate::swarm::PluginResult>()),
         put("tasks", "Replace the swarm tasks of this host.").body(request::<Tasks>()),
         put("network", "Report a network whose addresses the swarm assigns.")
             .body(request::<SwarmNetwork>()),
@@ -200,6 +202,12 @@ fn process_routes() -> Vec<Operation> {
             .errors(&[409]),
         Operation::new("get", "/v1/service-names", "List the names of the services.")
             .returns(response::<Vec<String>>()),
+        Operation::new("get", "/v1/status", "Get a summary of this host.")
+            .returns(response::<crate::status::Status>()),
+        Operation::new("get", "/v1/names", "Get the users' names for endpoints and networks.")
+            .returns(response::<diagnostics::containers::Labels>()),
+        Operation::new("put", "/v1/names", "Replace Docker's names for networks.")
+            .body(request::<crate::names::NetworkNames>()),
         Operation::new("get", "/v1/secrets", secrets_summary).returns(response::<Secrets>()),
         Operation::new("get", "/v1/doctor", "Get what heddle needs from its host.")
             .returns(response::<DoctorInput>())

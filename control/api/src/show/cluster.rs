@@ -136,6 +136,7 @@ impl View {
             })
             .left("address", |member| member.address)
             .left("fingerprint", |member| member.fingerprint)
+            .details(&["fingerprint"])
             .build()
     }
 }

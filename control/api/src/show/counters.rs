@@ -169,6 +169,12 @@ impl View {
             if value > 0 {
                 let description = self.meanings.get(&name).cloned().unwrap_or_default();
                 table.row([format!("{port}{name}"), value.to_string(), description]);
+                if port
+                    .strip_prefix("port.")
+                    .is_some_and(|port| super::is_internal(port.trim_end_matches('.')))
+                {
+                    table.mark_last_as_internal();
+                }
             }
         };
         for (port, counts) in &self.ports {

@@ -75,23 +75,30 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
+        self.table().to_string()
+    }
+
+    pub(super) fn table(&self) -> Table {
         let table = Table::builder(&self.names, "no names")
             .left("network", |row| &row.network)
             .left("name", |row| &row.name)
             .left("addresses", |row| {
                 Vec::from_iter(row.addresses.iter().map(IpAddr::to_string)).join(" ")
             })
+            .internal_if(|row| {
+                super::is_internal(&row.name) || config::container::has_generated_name(&row.name)
+            })
             .build();
         let limit_note = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;
         let (cache_len, under_way, containers) = (self.cached, self.under_way, self.containers);
-        format!(
-            "{table}{limit_note}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
+        table.with_footer(format!(
+            "{limit_note}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
              {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \
              {lost} responses lost, {strange} mismatched responses\n{cache_len} responses cached, \
              {under_way} queries in flight, 127.0.0.11 in {containers} containers\n"
-        )
+        ))
     }
 }
 

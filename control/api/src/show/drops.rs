@@ -55,7 +55,8 @@ impl View {
 
     /// Formats the reasons with a non-zero count for the terminal.
     pub fn table(&self) -> Table {
-        let format_entry = |entry: &AtPort| format!("{} ({})", entry.port, entry.count);
+        let format_entry =
+            |entry: &AtPort| format!("{} ({})", super::port_cell(&entry.port), entry.count);
         Table::builder(self.drops.iter().filter(|drop| drop.count > 0), "nothing was dropped")
             .left("reason", |drop| &drop.reason)
             .count("count", |drop| drop.count)
@@ -67,10 +68,13 @@ impl View {
 
 /// The total drops for one reason, and the ports with the most.
 fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
-    let counts = switch.ports.iter().map(|(_, port)| {
-        let count = sum(&port.counters, |c| c.drops.of(reason).read());
-        (count, port.label(switch.inventory.model()))
-    });
+    // The host's kernel announces itself on every link, whether anything listens there or not.
+    let is_expected = |name| reason == dataplane::drops::NO_RECEIVER && super::is_internal(name);
+    let counts =
+        switch.ports.iter().filter(|(_, port)| !is_expected(port.name())).map(|(_, port)| {
+            let count = sum(&port.counters, |c| c.drops.of(reason).read());
+            (count, port.label(switch.inventory.model()))
+        });
     let gateway_drops = switch.inventory.model().networks.values().map(|network| {
         (switch.plane.gateway_drops(network, reason), format!("gateway of {}", network.spec.name))
     });

@@ -61,6 +61,10 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
+        self.table().to_string()
+    }
+
+    pub(super) fn table(&self) -> Table {
         let kind_text = |kind| if kind == Kind::Learned { "learned" } else { "configured" };
         Table::builder(&self.fdb, "no MAC addresses")
             .left("network", |entry| &entry.network)
@@ -68,8 +72,9 @@ impl View {
             .left("port", |entry| &entry.port)
             .left("kind", |entry| kind_text(entry.kind))
             .right("age", |entry| seconds_cell(entry.age))
+            .internal_if(|entry| super::is_internal(&entry.port))
             .build()
-            .text(self.omitted)
+            .omitting(self.omitted)
     }
 }
 

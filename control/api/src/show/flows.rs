@@ -84,8 +84,8 @@ impl View {
             return format!("no flows are offloaded: {reason}\n");
         }
         let table = Table::builder(&self.flows, "no flows")
-            .left("from", |flow| &flow.from)
-            .left("to", |flow| &flow.to)
+            .left("from", |flow| super::port_cell(&flow.from))
+            .left("to", |flow| super::port_cell(&flow.to))
             .left("protocol", |flow| &flow.protocol)
             .left("flow", |flow| format_src_dst(flow.matched))
             .left("translated", |flow| flow.translated.map(format_src_dst).unwrap_or_default())

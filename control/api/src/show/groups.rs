@@ -80,6 +80,10 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
+        self.table().to_string()
+    }
+
+    pub(super) fn table(&self) -> Table {
         Table::builder(&self.groups, "no listeners: no network uses multicast snooping")
             .left("network", |row| &row.network)
             .left("group", |row| row.group.as_deref().unwrap_or("all"))
@@ -92,7 +96,8 @@ impl View {
                 Reason::NotYetKnown => "not yet known",
                 Reason::TooManyGroups => "too many groups",
             })
+            .internal_if(|row| super::is_internal(&row.port))
             .build()
-            .text(self.omitted)
+            .omitting(self.omitted)
     }
 }

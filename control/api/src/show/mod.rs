@@ -15,6 +15,7 @@ pub mod fdb;
 pub mod flows;
 pub mod groups;
 pub mod keys;
+mod layout;
 pub mod neighbors;
 pub mod networks;
 pub mod peers;
@@ -32,7 +33,18 @@ use schemars::{Schema, SchemaGenerator};
 
 use self::Shown::{Counts, Text};
 
+pub use layout::wrap;
 pub use table::{Align, Table};
+
+/// Whether heddle has created a port or a network for its own link to the host.
+pub(crate) fn is_internal(name: &str) -> bool {
+    name == config::OUTSIDE || config::Outside::is_host_port(name)
+}
+
+/// A port in a row that is about something else.
+fn port_cell(name: &str) -> &str {
+    if is_internal(name) { "@host" } else { name }
+}
 
 /// Declares the topics of `heddle show`: for each, the enum variant, the module that holds its `View` and gives it its name, and its
 /// terminal formatter.
@@ -79,13 +91,13 @@ topics! {
     /// Endpoints' ports.
     Ports(ports::View) => |view| Counts(view.sorted().table()),
     /// Networks.
-    Networks(networks::View) => |view| Text(view.table().to_string()),
+    Networks(networks::View) => |view| Counts(view.table()),
     /// MAC addresses and their ports.
-    Fdb(fdb::View) => |view| Text(view.text()),
+    Fdb(fdb::View) => |view| Counts(view.table()),
     /// IP-to-MAC bindings in overlay networks.
     Neighbors(neighbors::View) => |view| Text(view.text()),
     /// Multicast group memberships.
-    Groups(groups::View) => |view| Text(view.text()),
+    Groups(groups::View) => |view| Counts(view.table()),
     /// Access rules.
     Rules(rules::Listing) => |view| Text(view.text()),
     /// Other hosts.
@@ -95,15 +107,15 @@ topics! {
     /// This host's fingerprint, and the state of key negotiation with each peer.
     Keys(keys::View) => |view| Text(view.text()),
     /// Cluster members.
-    Cluster(cluster::View) => |view| Text(view.table().to_string()),
+    Cluster(cluster::View) => |view| Counts(view.table()),
     /// Services and their backends.
-    Services(services::View) => |view| Text(view.table().to_string()),
+    Services(services::View) => |view| Counts(view.table()),
     /// The conntrack table.
     Connections(connections::View) => |view| Text(view.text()),
     /// MAC addresses that were seen on two ports.
     Duplicates(duplicates::View) => |view| Text(view.text()),
     /// DNS names and query counters.
-    Dns(dns::View) => |view| Text(view.text()),
+    Dns(dns::View) => |view| Counts(view.table()),
     /// Drop counts by reason.
     Drops(drops::View) => |view| Counts(view.table()),
     /// All counters.
@@ -124,7 +136,7 @@ impl Topic {
 /// A topic formatted for the terminal.
 #[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum Shown {
-    /// A table with counters, for which `--watch` shows rates.
+    /// A table. `--watch` shows the rates of its counters.
     Counts(Table),
     /// Plain text.
     Text(String),

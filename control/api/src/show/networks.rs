@@ -125,6 +125,11 @@ impl View {
             .right("mtu", |network| network.mtu)
             .right("endpoints", |network| network.endpoints)
             .left("flags", |network| or_dash(Some(network.flags_cell())))
+            .left("host routes", |network| {
+                join_subnets(network, |subnet| subnet.host_route.as_deref())
+            })
+            .details(&["origin", "gateways", "host routes"])
+            .internal_if(|network| super::is_internal(&network.name))
             .build()
     }
 }
@@ -148,14 +153,15 @@ impl Network {
             (self.internal, "internal"),
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
+            (
+                self.subnets
+                    .iter()
+                    .any(|subnet| subnet.host_route.as_ref().is_some_and(|route| route != "yes")),
+                "no host route",
+            ),
         ];
-        let flags =
-            flag_labels.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
-        let unrouted_subnets = self.subnets.iter().filter_map(|subnet| {
-            let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
-            Some(format!("no host route to {}: {reason}", subnet.prefix))
-        });
-        flags.chain(unrouted_subnets).collect::<Vec<_>>().join(", ")
+        Vec::from_iter(flag_labels.into_iter().filter_map(|(is_set, word)| is_set.then_some(word)))
+            .join(", ")
     }
 }
 

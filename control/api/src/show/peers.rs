@@ -87,6 +87,7 @@ impl View {
             .count("tx packets", |peer| peer.tx_packets)
             .count("tx bytes", |peer| peer.tx_bytes)
             .count("drops", |peer| peer.drops)
+            .details(&["mtu", "rx bytes", "tx bytes", "endpoints"])
             .build()
     }
 }

@@ -92,6 +92,9 @@ impl View {
             .count("tx bytes", |port| port.tx_bytes)
             .count("drops", |port| port.drops)
             .left("state", Port::state_cell)
+            .left("i/o", |port| or_dash(port.io.as_ref()))
+            .details(&["origin", "device", "mac", "rx bytes", "tx bytes", "i/o"])
+            .internal_if(|port| super::is_internal(&port.name) && port.state == State::Serving)
             .build()
     }
 }
@@ -110,11 +113,8 @@ impl Port {
             (State::Serving, reason) if self.kind == config::Guest::KIND => {
                 reason.as_deref().unwrap_or("guest attached").to_owned()
             }
-            (State::Serving, reason) => {
-                let io_suffix = self.io.as_ref().map(|io| format!(" by {io}"));
-                let problem = reason.as_ref().map(|reason| format!(", but {reason}"));
-                format!("serving{}{}", io_suffix.unwrap_or_default(), problem.unwrap_or_default())
-            }
+            (State::Serving, None) => "serving".to_owned(),
+            (State::Serving, Some(reason)) => format!("serving, but {reason}"),
             (State::Waiting, None) => "waiting".to_owned(),
             (State::Waiting, Some(reason)) => format!("waiting: {reason}"),
         }

@@ -24,7 +24,7 @@ impl Listing {
 
     pub(super) fn text(&self) -> String {
         let warnings = self.gaps.iter().map(|Gap { container, problem, fix, .. }| {
-            format!("\nwarning: {container}: {problem}; {fix}")
+            super::wrap(&format!("warning: {container}: {problem}; {fix}"))
         });
         self.view.text() + &String::from_iter(warnings)
     }

@@ -53,6 +53,7 @@ impl View {
             .count("packets", |sa| sa.packets)
             .count("bytes", |sa| sa.bytes)
             .right("sequence number", |sa| sa.sequence_number)
+            .details(&["sequence number"])
             .build()
     }
 }

@@ -164,6 +164,7 @@ impl View {
             .left("state", |(_, backend)| or_dash(backend.map(Backend::state_cell)))
             .left("health", |(_, backend)| or_dash(backend.and_then(|b| b.health.as_ref())))
             .right("connections", |(_, backend)| or_dash(backend.map(|b| b.connections)))
+            .details(&["origin", "target", "weight"])
             .build()
     }
 }

@@ -1,6 +1,6 @@
 //! The tables of `heddle show`, with optional rate columns for `--watch`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::time::Duration;
 
@@ -17,12 +17,17 @@ pub enum Align {
     Count,
 }
 
-/// A text table, whose columns are aligned when it is printed.
+/// A text table. It is printed without details, empty columns and internal rows, and wrapped to fit a terminal. The alternate form
+/// (`{:#}`) has everything, with one line per row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     columns: Vec<(&'static str, Align)>,
     rows: Vec<Vec<String>>,
     empty_text: &'static str,
+    /// The headings of the columns with details.
+    details: &'static [&'static str],
+    internal_rows: BTreeSet<usize>,
+    footer: String,
 }
 
 /// Builds a table column by column. Each method takes a heading and a function that computes an item's cell.
@@ -42,6 +47,17 @@ impl<T: Copy> TableBuilder<T> {
 
     pub(super) fn count(self, heading: &'static str, cell: impl Fn(T) -> u64) -> Self {
         self.column(heading, Align::Count, cell)
+    }
+
+    pub(super) fn details(mut self, headings: &'static [&'static str]) -> Self {
+        self.table.details = headings;
+        self
+    }
+
+    pub(super) fn internal_if(mut self, is_internal: impl Fn(T) -> bool) -> Self {
+        self.table.internal_rows =
+            (0..self.items.len()).filter(|index| is_internal(self.items[*index])).collect();
+        self
     }
 
     pub(super) fn build(self) -> Table {
@@ -69,13 +85,20 @@ impl Table {
         empty_text: &'static str,
     ) -> TableBuilder<T> {
         let items = Vec::from_iter(items);
-        let table = Self { columns: Vec::new(), rows: vec![Vec::new(); items.len()], empty_text };
+        let table = Self { rows: vec![Vec::new(); items.len()], ..Self::new(&[], empty_text) };
         TableBuilder { items, table }
     }
 
     /// A table without rows; `empty_text` is printed in place of an empty table.
     pub fn new(columns: &[(&'static str, Align)], empty_text: &'static str) -> Self {
-        Self { columns: columns.to_vec(), rows: Vec::new(), empty_text }
+        Self {
+            columns: columns.to_vec(),
+            rows: Vec::new(),
+            empty_text,
+            details: &[],
+            internal_rows: BTreeSet::new(),
+            footer: String::new(),
+        }
     }
 
     /// Adds a row, with one cell per column.
@@ -85,10 +108,30 @@ impl Table {
     }
 
     /// The table as text, with a note if `omitted` rows were beyond the limit.
-    pub(super) fn text(&self, omitted: usize) -> String {
+    pub(super) fn text(self, omitted: usize) -> String {
+        self.omitting(omitted).to_string()
+    }
+
+    pub(super) fn omitting(self, omitted: usize) -> Self {
         match omitted {
-            0 => self.to_string(),
-            count => format!("{self}and {count} more; raise --limit to show them\n"),
+            0 => self,
+            count => self.with_footer(format!("and {count} more; raise --limit to show them\n")),
+        }
+    }
+
+    pub(super) fn with_footer(self, footer: String) -> Self {
+        Self { footer, ..self }
+    }
+
+    pub(super) fn mark_last_as_internal(&mut self) {
+        self.internal_rows.extend(self.rows.len().checked_sub(1));
+    }
+
+    /// Whether a column has details, or their rate.
+    fn is_detail(&self, index: usize) -> bool {
+        match self.columns[index].0 {
+            RATE_HEADING if index > 0 => self.is_detail(index - 1),
+            heading => self.details.contains(&heading),
         }
     }
 
@@ -111,27 +154,55 @@ impl Table {
             cells.collect()
         };
         let columns = self.columns.iter().flat_map(|column| {
-            [Some(*column), is_counter(column).then_some(("/s", Align::Right))]
+            [Some(*column), is_counter(column).then_some((RATE_HEADING, Align::Right))]
                 .into_iter()
                 .flatten()
         });
-        Self { columns: columns.collect(), rows: self.rows.iter().map(row).collect(), ..*self }
+        Self {
+            columns: columns.collect(),
+            rows: self.rows.iter().map(row).collect(),
+            ..self.clone()
+        }
     }
 }
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.rows.is_empty() {
-            return writeln!(f, "{}", self.empty_text);
+        let has_all = f.alternate();
+        let rows = self
+            .rows
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| has_all || !self.internal_rows.contains(index));
+        let rows = Vec::from_iter(rows.map(|(_, row)| row));
+        if rows.is_empty() {
+            return write!(f, "{}\n{}", self.empty_text, self.footer);
         }
-        let to_column = |&(heading, align): &(&str, Align)| Column {
-            heading: heading.to_uppercase(),
-            right_aligned: align != Align::Left,
+        let is_blank = |index: usize| {
+            self.columns[index].1 == Align::Left
+                && rows.iter().all(|row| matches!(&*row[index], "" | "-"))
         };
-        let columns: Vec<Column> = self.columns.iter().map(to_column).collect();
-        columns::write(f, &columns, columns::GAP, &self.rows)
+        let shown = Vec::from_iter(
+            (0..self.columns.len())
+                .filter(|&index| has_all || !self.is_detail(index) && !is_blank(index)),
+        );
+        let columns = Vec::from_iter(shown.iter().map(|&index| {
+            let (heading, align) = self.columns[index];
+            Column { heading: heading.to_uppercase(), right_aligned: align != Align::Left }
+        }));
+        let cells = |row: &Vec<String>| {
+            shown.iter().map(|&index| columns::escape_controls(&row[index], &[])).collect()
+        };
+        let mut rows = Vec::from_iter(rows.into_iter().map(cells));
+        if !has_all {
+            rows = super::layout::fit(&columns, &rows);
+        }
+        columns::write(f, &columns, columns::GAP, &rows)?;
+        f.write_str(&self.footer)
     }
 }
+
+const RATE_HEADING: &str = "/s";
 
 /// The increase per second, or `None` if the counter was reset.
 fn format_rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {

@@ -186,6 +186,7 @@ impl LocalState {
         // A change that was requested on this host does not wait for other hosts' records.
         let is_requested =
             !self.model().networks.is_empty() && plan.changes.iter().any(is_local_object);
+        crate::names::update_log_names(self.model(), plan.next.model());
         let result = self.switch.carry_out(plan);
         self.exit_on_error(result)?;
         if is_requested {

@@ -104,6 +104,17 @@ impl<'m> Member<'m> {
         }
     }
 
+    /// The name by which its user knows it, if its own is generated. That of a swarm's task is given without the task's ID.
+    pub fn display_name(&self) -> Option<String> {
+        const TASK_ID_LEN: usize = 25;
+        let Some(ContainerNames { name, service, .. }) = self.names else {
+            return container::name(self.name, self.aliases);
+        };
+        let slot =
+            name.rsplit_once('.').filter(|(_, id)| service.is_some() && id.len() == TASK_ID_LEN);
+        Some(slot.map_or(name.as_str(), |(slot, _)| slot).to_owned())
+    }
+
     /// The name of its project, which is empty if it has none.
     pub fn project(&self) -> Option<&'m str> {
         let project = self.names.and_then(|names| names.project.as_deref());

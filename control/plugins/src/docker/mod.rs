@@ -25,6 +25,7 @@ pub mod managed;
 mod manager_search;
 mod membership;
 mod message;
+mod network_names;
 mod node_files;
 mod node_setup;
 mod options;
@@ -196,7 +197,7 @@ async fn watch_engine(driver: Rc<Driver>) {
         tokio::try_join!(describer.run(), driver.remove_unlisted_endpoints(engine)).map(drop)
     };
     let alias_task = tasks::retry_event_stream("read the names of containers", sync_aliases);
-    tokio::join!(alias_task, driver.confirm_networks());
+    tokio::join!(alias_task, driver.confirm_networks(), driver.report_network_names(engine));
 }
 
 /// Retries a clean-up until it succeeds, however long the daemon is down.

@@ -168,10 +168,17 @@ impl NodeSetup {
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
         let state = state?;
-        let install_result = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
+        let install_result = if self.has_plugin { Ok(()) } else { self.install_and_report().await };
         self.has_plugin = install_result.is_ok();
         let is_formed = self.form_cluster(state).await?;
         install_result.map(|()| is_formed)
+    }
+
+    async fn install_and_report(&self) -> Result<(), SetupError> {
+        let result = self.install_plugin().await;
+        let error = result.as_ref().err().map(ToString::to_string);
+        swarm_api::put_swarm(&self.client, "plugin", &json!({ "error": error })).await?;
+        result
     }
 
     async fn install_plugin(&self) -> Result<(), SetupError> {

@@ -5,6 +5,7 @@ mod released;
 use std::fmt;
 use std::io::IsTerminal;
 
+use base::display_names::LogNames;
 use dataplane::columns::{LAYOUT, escape_controls};
 use tracing::field::Field;
 use tracing_subscriber::EnvFilter;
@@ -39,8 +40,8 @@ pub(super) fn start() {
     };
 }
 
-/// Writes a log field with control characters escaped. The default formatter escapes them only in the message.
+/// Writes a log field with the users' names, and with control characters escaped. The default formatter escapes those only in the message.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
-    let value = escape_controls(&format!("{value:?}"), LAYOUT);
+    let value = escape_controls(&LogNames::replace(&format!("{value:?}")), LAYOUT);
     if field.name() == "message" { line.write_str(&value) } else { write!(line, "{field}={value}") }
 }

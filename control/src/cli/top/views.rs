@@ -60,7 +60,7 @@ impl View {
 
     pub(super) fn path(self) -> String {
         let limit = (self == Self::Connections).then(|| format!("&limit={MAX_CONNECTIONS}"));
-        format!("/v1/{}?names=containers{}", self.name(), limit.unwrap_or_default())
+        format!("/v1/{}?names=user{}", self.name(), limit.unwrap_or_default())
     }
 
     /// The initial sort column: the drop rate, or else a measure of load.

@@ -139,12 +139,9 @@ fn send_queries(container: &Netns, server: SocketAddr) {
 
 /// `api` sends as its first action, at its own start and at the engine's.
 fn check_first_packets(host: &Machine) {
-    let network = host.run("heddle network ls | grep 10.63.0.0 | cut -d ' ' -f 1");
     // This server outlasts the engine.
-    host.run(&format!(
-        "ip netns add vault && heddle endpoint create vault --network {network} --netns vault --address 10.63.0.99 \
-         --acl 'deny any from container:api; allow any'"
-    ));
+    host.run("ip netns add vault && heddle endpoint create vault --network net --netns vault --address 10.63.0.99 \
+         --acl 'deny any from container:api; allow any'");
     let vault = Netns::open(host.path_via_proc("/run/netns/vault")).unwrap();
     let trap = vault.udp_receiver(("0.0.0.0", TRAP_PORT), TIMEOUT);
     for name in ["api", "friend"] {

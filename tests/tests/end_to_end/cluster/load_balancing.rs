@@ -45,7 +45,7 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         assert_eq!(backends_reached(testbed.container(client), (ip(&vip), 80)), replicas.into());
         bulk_echo(testbed.container(client), (&vip, 80));
     }
-    let listing = testbed.on(1).run("service ls");
+    let listing = testbed.on(1).run("service ls --all");
     assert!(listing.contains(" cluster ") && !listing.contains("host-1"), "{listing}");
     testbed.on(1).run("service update frontend --drain 47s");
     wait_until("the creator has the other host's change", || {

@@ -116,7 +116,7 @@ fn acknowledged_changes_are_visible_to_the_next_command() {
     assert_eq!(member_count(&testbed, 1), 2);
 
     testbed.on(0).run("network create app --driver overlay --encrypted");
-    let listing = testbed.on(0).run("network ls");
+    let listing = testbed.on(0).run("network ls --all");
     let row = listing.lines().find(|row| row.starts_with("app ")).expect(&listing);
     assert!(row.contains(" 1408 ") && row.contains("encrypted"), "{listing}");
 

@@ -65,7 +65,7 @@ fn offloaded_connection_survives_restarts_of_heddle_and_of_the_hypervisor() {
         .unwrap();
     bulk_echo(&*guest, server);
 
-    assert!(!client.run("show ports").contains("no guest attached"));
+    assert!(!client.run("show ports --all").contains("no guest attached"));
     guest.detach();
     client.wait_for_text("ports", "no guest attached");
     guest.attach(&hosts.hosts[0], 2).unwrap();
@@ -157,5 +157,5 @@ fn trunk_without_a_parent_carries_a_range_of_vlans_and_a_mirror() {
     client.update("endpoints", "vm14", &json!({ "mirror_to": "vm13" })).unwrap();
     mirrored.send(&frame(14, &[])).unwrap();
     wait_for_frame(&trunks[1], &frame(14, &[]));
-    assert!(!(hosts.doctor(0) + &client.run("show ports")).contains(config::LOCAL_VLANS));
+    assert!(!(hosts.doctor(0) + &client.run("show ports --all")).contains(config::LOCAL_VLANS));
 }

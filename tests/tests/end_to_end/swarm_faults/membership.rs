@@ -37,7 +37,7 @@ fn cluster_roles_and_membership_mirror_those_of_the_swarm() {
     first.run("docker swarm leave");
     swarm.wait_for_cluster(1, 1, 1);
     first.retry("heddle cluster status | grep 'not in a cluster'");
-    first.retry("! heddle network ls | grep docker-");
+    first.retry("! heddle network ls --json | grep docker-");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::shell::Shell;
 use super::{Guest, eventually};
 
 pub(super) const PRINT_STATE_SCRIPT: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
-    for view in ports services drops counters; do timeout 10 heddle show $view; done";
+    for view in ports services drops counters; do timeout 10 heddle show $view --all; done";
 
 pub(crate) struct Heddle<'a>(Shell<'a>);
 

@@ -1,0 +1,220 @@
+//! `/v1/status`: a summary of this host, with the names that users know.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::Liveness;
+use config::container::{CNI_PREFIX, PODMAN_PREFIX};
+use daemon::Daemon;
+use diagnostics::containers::Labels;
+use doctor::Check;
+use model::Model;
+use model::access::Member;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::show::ports::State;
+use crate::show::services::Listener;
+use crate::{names, show};
+
+/// The body of `/v1/status`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Status {
+    /// This host's name.
+    pub host: String,
+    /// The daemon's version.
+    pub version: String,
+    /// The age of the daemon's process.
+    pub uptime_seconds: u64,
+    /// The address and the device by which other hosts reach this one.
+    pub underlay: Option<String>,
+    /// The cluster.
+    pub cluster: show::cluster::View,
+    /// The runtimes other than Docker that have containers here. `heddle status` adds Docker.
+    pub engines: Vec<String>,
+    /// The networks.
+    pub networks: Vec<show::networks::Network>,
+    /// The containers, guests and other endpoints of this host.
+    pub containers: Vec<ContainerStatus>,
+    /// The services, without the published ports of single containers.
+    pub services: Vec<ServiceStatus>,
+    /// What does not work. `heddle status` adds those checks of `heddle doctor` that send no probes.
+    pub problems: Vec<Check>,
+}
+
+/// One endpoint.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ContainerStatus {
+    /// Its container's name, or else its own.
+    pub name: String,
+    /// Its network.
+    pub network: String,
+    /// Its first address.
+    pub address: Option<std::net::IpAddr>,
+    /// The host's ports that lead only to it, such as `8080/tcp`.
+    pub published: BTreeSet<String>,
+    /// The number of its access rules and its network's; null if everything is allowed.
+    pub rules: Option<usize>,
+    /// Whether the rules deny nothing.
+    pub is_audit: bool,
+}
+
+/// One service.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ServiceStatus {
+    /// Its name.
+    pub name: String,
+    /// Its network.
+    pub network: String,
+    /// Its first virtual IP address.
+    pub address: Option<std::net::IpAddr>,
+    /// Its published ports.
+    pub published: BTreeSet<String>,
+    /// The number of its backends.
+    pub backends: usize,
+    /// Those of them that get new connections.
+    pub ready: usize,
+}
+
+impl Status {
+    pub(crate) fn of(daemon: &Daemon) -> Self {
+        let model = daemon.switch().inventory.model();
+        let names = names::local(daemon);
+        let mut networks = show::networks::View::of(daemon).networks;
+        networks.retain(|network| !show::is_internal(&network.name));
+        for network in &mut networks {
+            network.name = names.replace(&network.name);
+        }
+        networks.sort_by(|a, b| a.name.cmp(&b.name));
+        let (services, published) = services(daemon, &names);
+        let mut status = Self {
+            host: daemon.host_name().unwrap_or_default(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_seconds: daemon.switch().plane.uptime().as_secs(),
+            underlay: model
+                .underlay
+                .as_ref()
+                .filter(|underlay| !underlay.address.is_unspecified())
+                .map(|underlay| format!("{} on {}", underlay.address, underlay.spec.device)),
+            cluster: show::cluster::View::of(daemon),
+            engines: engines(model),
+            networks,
+            containers: containers(model, &names, published),
+            services,
+            problems: Vec::new(),
+        };
+        status.find_problems(daemon, &names);
+        status
+    }
+
+    fn find_problems(&mut self, daemon: &Daemon, names: &Labels) {
+        for member in self.cluster.members.iter().filter(|member| member.state == Liveness::Dead) {
+            self.problems.push(
+                Check::new("host", &member.name)
+                    .fail("does not respond", "run `heddle doctor` here and there"),
+            );
+        }
+        for peer in show::keys::View::of(daemon).peers {
+            if let Some(failure) = peer.failure {
+                self.problems.push(
+                    Check::new("keys", peer.name)
+                        .fail(failure, "run `heddle doctor` here and there"),
+                );
+            }
+        }
+        for port in show::ports::View::of(daemon.switch()).ports {
+            // `heddle doctor` has the host's own devices.
+            let is_endpoint = !matches!(&*port.kind, "underlay" | "uplink");
+            if let Some(reason) =
+                port.reason.filter(|_| port.state == State::Waiting && is_endpoint)
+            {
+                let check = Check::new("endpoint", names.replace(&port.name));
+                self.problems
+                    .push(check.warn(reason, "start its container, or run `heddle endpoint rm`"));
+            }
+        }
+        for service in
+            self.services.iter().filter(|service| service.ready == 0 && service.backends > 0)
+        {
+            self.problems.push(
+                Check::new("service", &service.name)
+                    .fail("no backend is ready", "see `heddle show services`"),
+            );
+        }
+    }
+}
+
+/// By endpoint name.
+type PublishedPorts = BTreeMap<String, BTreeSet<String>>;
+
+fn engines(model: &Model) -> Vec<String> {
+    let engines = [(PODMAN_PREFIX, "Podman"), (CNI_PREFIX, "a CNI runtime")].into_iter();
+    let in_use =
+        engines.filter(|(prefix, _)| model.endpoints.keys().any(|name| name.starts_with(prefix)));
+    in_use.map(|(_, engine)| engine.to_owned()).collect()
+}
+
+fn containers(
+    model: &Model,
+    names: &Labels,
+    mut published: PublishedPorts,
+) -> Vec<ContainerStatus> {
+    let mut containers = Vec::new();
+    for endpoint in model.members().filter(|endpoint| !show::is_internal(&endpoint.spec.name)) {
+        let policy = model.effective_policy(endpoint);
+        containers.push(ContainerStatus {
+            name: Member::local(model, endpoint)
+                .display_name()
+                .unwrap_or_else(|| endpoint.spec.name.clone()),
+            network: names.replace(&endpoint.spec.network),
+            address: endpoint.addresses.first().map(ipnet::IpNet::addr),
+            published: published.remove(&endpoint.spec.name).unwrap_or_default(),
+            rules: policy.has_rules().then(|| policy.rules().count()),
+            is_audit: policy.is_audit(),
+        });
+    }
+    containers.sort_by(|a, b| (&a.name, &a.network).cmp(&(&b.name, &b.network)));
+    containers
+}
+
+fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPorts) {
+    let model = daemon.switch().inventory.model();
+    let mut services = Vec::new();
+    let mut container_ports = PublishedPorts::new();
+    for service in model.services.values() {
+        let listeners =
+            show::services::View::of_services(daemon.switch(), [service].into_iter()).services;
+        let published = listeners.iter().filter_map(published_ports).collect::<BTreeSet<_>>();
+        let backends = || listeners.iter().flat_map(|listener| &listener.backends);
+        if service.spec.is_container_port() {
+            for target in service.targets() {
+                if let Some(endpoint) =
+                    model.resident(service.segment, target).and_then(|owner| owner.endpoint)
+                {
+                    container_ports
+                        .entry(endpoint.spec.name.clone())
+                        .or_default()
+                        .extend(published.clone());
+                }
+            }
+            continue;
+        }
+        let ready = backends().filter(|backend| backend.is_serving());
+        services.push(ServiceStatus {
+            name: names.replace(&service.spec.name),
+            network: names.replace(&service.spec.network),
+            address: service.vips.first().copied(),
+            published,
+            backends: BTreeSet::from_iter(backends().map(|backend| &backend.backend)).len(),
+            ready: BTreeSet::from_iter(ready.map(|backend| &backend.backend)).len(),
+        });
+    }
+    (services, container_ports)
+}
+
+fn published_ports(listener: &Listener) -> Option<String> {
+    let address = listener.address.filter(|_| listener.published.is_some())?;
+    Some(format!("{}/{}", listener.with_range(address).rsplit(':').next()?, listener.protocol))
+}

@@ -1,0 +1,154 @@
+//! `heddle status`: this host on one screen.
+
+use api::show::Align::{Left, Right};
+use api::show::{Align, Table, cluster, wrap};
+use api::status::Status;
+use client::Client;
+
+use super::{Failure, print, print_json};
+
+/// The rows of each section. A last one says how many more there are.
+const MAX_ROWS: usize = 6;
+
+pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
+    let body = match client.fetch("/v1/status") {
+        Err(error) if error.is_not_found() => {
+            return Err(Failure::failed(
+                "the daemon runs an earlier version; run `heddle upgrade`",
+            ));
+        }
+        body => body?,
+    };
+    let mut status: Status = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
+    let node = super::doctor::fetch_node(client)?;
+    status.engines.splice(..0, node.describe_engine());
+    status.problems.extend(super::doctor::problems_without_probes(client)?);
+    status.problems.sort_by_key(|check| check.status != doctor::Status::Failed);
+    if json {
+        return print_json(&status);
+    }
+    let sections = [
+        host(&status),
+        networks(&status),
+        containers(&status),
+        services(&status),
+        problems(&status),
+    ];
+    print(Vec::from_iter(sections.into_iter().filter(|text| !text.is_empty())).join("\n"))
+}
+
+fn host(status: &Status) -> String {
+    let Status { host, version, .. } = status;
+    let uptime = match status.uptime_seconds {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    };
+    let underlay = status.underlay.as_ref().map(|text| format!(", {text}")).unwrap_or_default();
+    let engines =
+        if status.engines.is_empty() { "none".to_owned() } else { status.engines.join("; ") };
+    format!(
+        "Host     {host}{underlay}; heddle {version}, up {uptime}\nCluster  {}\nEngines  {engines}\n",
+        membership(&status.cluster)
+    )
+}
+
+fn membership(cluster::View { host, members, .. }: &cluster::View) -> String {
+    let Some(own) = members.iter().find(|member| Some(member.host) == *host) else {
+        return "none".to_owned();
+    };
+    let alive = members.iter().filter(|member| member.state == ::cluster::Liveness::Alive).count();
+    let role = match (own.leads, own.decides) {
+        (true, _) => "the leader",
+        (false, true) => "a manager",
+        (false, false) => "a worker",
+    };
+    format!("{alive} of {} hosts alive; this one is {role}", members.len())
+}
+
+fn networks(status: &Status) -> String {
+    let columns = [("network", Left), ("driver", Left), ("subnets", Left), ("containers", Right)];
+    let rows = status.networks.iter().map(|network| {
+        let flags = [
+            (true, &*network.driver),
+            (network.encrypted, "encrypted"),
+            (network.internal, "internal"),
+        ];
+        let flags = flags.into_iter().filter_map(|(is_set, word)| is_set.then_some(word));
+        let subnets = network.subnets.iter().map(|subnet| &subnet.prefix);
+        [
+            network.name.clone(),
+            Vec::from_iter(flags).join(", "),
+            list(subnets),
+            network.endpoints.to_string(),
+        ]
+    });
+    section(columns, rows, "networks")
+}
+
+fn containers(status: &Status) -> String {
+    let columns =
+        ["container", "network", "address", "published", "rules"].map(|heading| (heading, Left));
+    let rows = status.containers.iter().map(|row| {
+        let audit = if row.is_audit { ", audit" } else { "" };
+        let rules = row.rules.map(|count| format!("{count}{audit}"));
+        [
+            row.name.clone(),
+            row.network.clone(),
+            list(row.address),
+            list(&row.published),
+            list(rules),
+        ]
+    });
+    section(columns, rows, "ports")
+}
+
+fn services(status: &Status) -> String {
+    let columns =
+        ["service", "network", "address", "published", "backends"].map(|heading| (heading, Left));
+    let rows = status.services.iter().map(|row| {
+        let backends = format!("{} of {} ready", row.ready, row.backends);
+        [row.name.clone(), row.network.clone(), list(row.address), list(&row.published), backends]
+    });
+    section(columns, rows, "services")
+}
+
+fn problems(status: &Status) -> String {
+    if status.problems.is_empty() {
+        return "Nothing needs attention.".to_owned();
+    }
+    let mut text = "Needs attention:\n".to_owned();
+    for doctor::Check { check, subject, detail, fix, .. } in status.problems.iter().take(MAX_ROWS) {
+        text += &wrap(&format!("- {check} {subject}: {detail}. Fix: {}", list(fix)));
+    }
+    if status.problems.len() > MAX_ROWS {
+        text += &format!("and {} more: heddle status --json", status.problems.len() - MAX_ROWS);
+    }
+    text
+}
+
+fn section<const N: usize>(
+    columns: [(&'static str, Align); N],
+    rows: impl ExactSizeIterator<Item = [String; N]>,
+    topic: &str,
+) -> String {
+    let count = rows.len();
+    let mut table = Table::new(&columns, "");
+    for row in rows.take(MAX_ROWS) {
+        table.row(row);
+    }
+    match count {
+        0 => String::new(),
+        1..=MAX_ROWS => table.to_string(),
+        _ => format!("{table}and {} more: heddle show {topic}\n", count - MAX_ROWS),
+    }
+}
+
+fn list(items: impl IntoIterator<Item: ToString>) -> String {
+    match &Vec::from_iter(items.into_iter().map(|item| item.to_string()))[..] {
+        [] => "-".to_owned(),
+        [first, second, _, _, ..] => format!("{first} {second} …"),
+        items => items.join(" "),
+    }
+}

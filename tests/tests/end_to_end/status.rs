@@ -1,0 +1,77 @@
+//! What a Docker user sees of heddle: `heddle status`, tables, arguments and the log.
+
+use ::api::show::Topic;
+use tests::prelude::*;
+
+#[test]
+fn commands_and_the_log_use_dockers_names() {
+    let testbed = Testbed::<Lan<1>>::lan();
+    let [host] = &testbed.hosts;
+    host.start_docker();
+    host.run("heddle setup");
+    host.start_heddle();
+    wait_within("the plugin is installed", CONVERGENCE_TIMEOUT, || {
+        let line = host.run(
+            "heddle doctor > /tmp/report; grep 'plugin heddle:swarm\\|docker /run' /tmp/report",
+        );
+        assert!(!line.contains("Fix"), "{line}");
+        line.starts_with("ok")
+    });
+    host.run("docker network create -d heddle --ipv6 web && docker network create -d heddle --internal back_end");
+    host.retry("heddle network inspect web && heddle network inspect back_end");
+    host.run("docker run -d --name db --network web web");
+    host.run("docker run -d --name api --network web --network back_end -p 8080:80 web");
+    host.retry("heddle endpoint inspect api.web && heddle endpoint inspect api.back_end");
+    assert_contains(&host.error_of("heddle endpoint inspect api"), "api.back_end");
+    host.run("heddle endpoint update db --acl 'allow tcp from api port 80; allow icmp'");
+    host.run("heddle service create front --network web --port 8081:80 --backend db");
+    host.run("docker exec api wget -qO- db && heddle service inspect api.web-0");
+    assert_contains(&host.error_of("heddle network rm web"), "db");
+
+    let status = host.run("heddle status");
+    let words = Vec::from_iter(status.split_whitespace()).join(" ");
+    assert_contains_all(
+        &words,
+        &[
+            "Host host-a, 192.0.2.11 on eth0",
+            "Engines Docker ",
+            "back_end bridge, internal",
+            "8080/tcp",
+            "8081/tcp 1 of 1 ready",
+            "Nothing needs attention",
+        ],
+    );
+    assert!(status.lines().count() <= 24, "{status}");
+    assert_eq!(host.run("heddle show drops"), "nothing was dropped");
+    check_tables(host);
+
+    host.run("docker rm --force db");
+    host.retry("heddle status | grep '^- service front: no backend is ready'");
+    host.run("heddle service rm front && docker rm --force api && docker network rm web");
+    let log = host.run("cat /var/log/heddle");
+    assert_contains_all(
+        &log,
+        &["removed kind=endpoint name=\"db\"", "removed kind=network name=\"web\""],
+    );
+    assert!(!log.contains("docker-"), "{log}");
+}
+
+fn check_tables(host: &Machine) {
+    assert_contains_all(&host.run("heddle show"), &Topic::ALL.map(Topic::name));
+    let others = ["status", "network ls", "endpoint ls", "service ls"].map(str::to_owned);
+    for command in
+        Topic::ALL.map(|topic| format!("show {}", topic.name())).into_iter().chain(others)
+    {
+        let text = host.run(&format!("heddle {command}"));
+        assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+        assert!(
+            ["docker-", "_outside", "_host."].iter().all(|name| !text.contains(name)),
+            "{text}"
+        );
+    }
+    assert_contains_all(
+        &host.run("heddle show ports --all"),
+        &["_outside", "_host.web", "af_packet"],
+    );
+    assert_contains_all(&host.run("heddle show ports --json"), &["_outside", "_host.docker-"]);
+}
