@@ -241,3 +241,14 @@ impl crate::tables::conntrack::Table {
         0
     }
 }
+
+#[inline(always)]
+pub fn process_ruled<T: dataplane::pipeline::Trace, const RULED: bool>(
+    state: &mut crate::context::state::WorkerState,
+    tables: &crate::tables::Tables,
+    from: &crate::context::origin::Origin<'_>,
+    addresses: crate::packet::parse::MacAddresses,
+    packet: &mut dataplane::memory::Packet,
+) -> dataplane::pipeline::Step<dataplane::pipeline::Verdict> {
+    crate::walk::process::<T>(state, tables, from, addresses, packet)
+}

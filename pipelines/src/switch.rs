@@ -300,9 +300,9 @@ fn decide_each<'t, T: Trace, const CACHED: bool>(
         }
         state.watched::<T>(|observers, now| observers.enter(packet, origin.id, now));
         let step = if CACHED {
-            walk::process_cached(state, tables, origin, addresses, packet)
+            walk::cached::process(state, tables, origin, addresses, packet)
         } else {
-            walk::walk::<T, true>(state, tables, origin, addresses, packet)
+            walk::process::<T>(state, tables, origin, addresses, packet)
         };
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = step;
         state.watched::<T>(|observers, _| observers.decided(verdict));

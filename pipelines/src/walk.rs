@@ -2,15 +2,18 @@
 //!
 //! Forwarding is decided once per packet, even for a GSO packet; the egress steps run once per flood copy and per segment. Steps only
 //! return verdicts: the worker's engine frees, copies and sends.
+//! ESP is not a step: [`crate::ipsec`] decrypts a whole batch before the walk, and encrypts one after [`emit`].
 //!
 //! The `fast_path` must give the same result for frames that are only bridged. A new step that can change or drop such a frame, or that
 //! reads ports or connection state, has to be declared in `stateful`.
+
+pub(crate) mod cached;
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::slice;
 
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, Step, Trace, Untraced, Verdict};
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 
 use crate::bridge::{anti_spoof, neighbor, vlan};
 use crate::context::origin::Origin;
@@ -22,9 +25,12 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
-/// Runs the full pipeline for one packet and returns its verdict. `RULED` has no effect, and stays for compatibility.
+#[doc(hidden)]
+pub use crate::released::process_ruled as walk;
+
+/// Runs the full pipeline for one packet and returns its verdict.
 #[inline(always)]
-pub fn walk<T: Trace, const RULED: bool>(
+pub fn process<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -33,35 +39,6 @@ pub fn walk<T: Trace, const RULED: bool>(
 ) -> Step<Verdict> {
     find_network::<T>(state, tables, from, addresses, packet)?;
     decide::<T>(state, tables, from, addresses, packet)
-}
-
-/// Like [`walk`], but takes the decision from the flow [`cache`] if the flow is cached.
-#[inline(always)]
-pub(crate) fn process_cached(
-    state: &mut WorkerState,
-    tables: &Tables,
-    from: &Origin<'_>,
-    addresses: MacAddresses,
-    packet: &mut Packet,
-) -> Step<Verdict> {
-    find_network::<Untraced>(state, tables, from, addresses, packet)?;
-    decide_cached(state, tables, from, addresses, packet)
-}
-
-#[inline(always)]
-pub(crate) fn decide_cached(
-    state: &mut WorkerState,
-    tables: &Tables,
-    from: &Origin<'_>,
-    addresses: MacAddresses,
-    packet: &mut Packet,
-) -> Step<Verdict> {
-    match cache::forward_cached(state, from, packet, |_| true) {
-        Some(egress) => Continue(Verdict::Forward(egress)),
-        None => cache::decide_and_cache(state, tables, from, addresses, packet, |state, packet| {
-            decide::<Untraced>(state, tables, from, addresses, packet)
-        }),
-    }
 }
 
 /// The pipeline's first step: finds a frame's network. If the packet continues, no conntrack entry was read, as the flow cache requires.

@@ -17,8 +17,8 @@ use crate::underlay::encryption::{ENCRYPTION, Encryption};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
 use crate::{
-    Access, Guest, NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote,
-    Routing, Routings, SERVICE, Service,
+    Access, Guest, NETWORK, Network, NetworkDefinition, ObjectValidator, PEER, PORT, Peer, Port,
+    REMOTE, Remote, Routing, SERVICE, Service,
 };
 
 /// Maximum size of a configuration file.
@@ -63,8 +63,8 @@ pub struct Config {
 pub struct ConfigFile {
     /// The settings and objects.
     pub config: Config,
-    /// The routing keys of the file's networks.
-    pub routings: Routings,
+    /// The networks, with all their keys.
+    pub networks: Vec<NetworkDefinition>,
     /// The guests. Their endpoints are among [`Config::ports`].
     pub guests: Vec<Guest>,
     /// The policies of the ports that have one, by name.
@@ -107,22 +107,7 @@ keys! {
 }
 
 impl Config {
-    /// Reads the file at `path`.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the file, or the reason why it can't be read.
-    pub fn load(path: &FilePath) -> Result<Self, Report> {
-        Self::load_with_routing(path).map(|(config, _)| config)
-    }
-
-    /// Like [`Config::load`], and also returns the routing keys, for which [`Network`] has no
-    /// fields.
-    pub fn load_with_routing(path: &FilePath) -> Result<(Self, Routings), Report> {
-        ConfigFile::load(path).map(|file| (file.config, file.routings))
-    }
-
-    /// Parses a configuration. `file_name` is used in error messages.
+    /// Parses the part of a configuration that this type can hold; [`ConfigFile::parse`] has all. `file_name` is used in error messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         ConfigFile::parse(text, file_name).map(|file| file.config)
     }
@@ -131,8 +116,8 @@ impl Config {
 impl From<Config> for ConfigFile {
     fn from(config: Config) -> Self {
         Self {
+            networks: config.networks.iter().cloned().map(Into::into).collect(),
             config,
-            routings: Routings::new(),
             guests: Vec::new(),
             access: Vec::new(),
             has_cluster_dns: false,
@@ -143,7 +128,7 @@ impl From<Config> for ConfigFile {
 }
 
 impl ConfigFile {
-    /// Reads the file at `path`. It fails as [`Config::load`] does.
+    /// Reads the file at `path`. An error has all mistakes in the file, or the reason why it cannot be read.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
         let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
@@ -169,9 +154,9 @@ impl ConfigFile {
         let config = read_config(&root, &mut problems);
         if problems.is_empty() {
             let networks = table_list(&root, "network", &mut problems).iter();
-            let routings =
-                networks.map(|node| (name_of(node).to_owned(), Routing::from_node(node)));
-            let routings = routings.filter(|(_, routing)| *routing != Routing::DEFAULT);
+            let networks = networks.zip(config.networks.clone()).map(|(node, network)| {
+                NetworkDefinition { network, routing: Routing::from_node(node) }
+            });
             let host_flag = |read: fn(&mut Fields<'_>) -> bool| {
                 Fields::read(root.get("host")?, Path::default(), &HOST, &mut Vec::new(), read)
             };
@@ -183,7 +168,7 @@ impl ConfigFile {
                 access: access.filter(|(_, access)| access.policy.is_some()).collect(),
                 has_cluster_dns: host_flag(Host::read_cluster_dns).unwrap_or(false),
                 config,
-                routings: routings.collect(),
+                networks: networks.collect(),
                 guests,
                 routes_swarm_subnets: host_flag(Host::read_route_swarm_subnets).unwrap_or(true),
                 last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),

@@ -15,7 +15,7 @@
 //! | [`policy`] | access rules |
 //! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | `validator` | validation across objects |
-//! | `file`, `json`, `mistakes` | the entry points: [`Config::load`] and each object's `from_json` |
+//! | `file`, `json`, `mistakes` | the entry points: [`ConfigFile::load`] and each object's `from_json` |
 //! | `reference` | the JSON schema and the man page |
 //!
 //! # Keys
@@ -40,6 +40,7 @@ mod network;
 pub mod policy;
 mod port;
 mod reference;
+mod released;
 mod schema;
 pub mod service;
 #[cfg(test)]
@@ -65,7 +66,7 @@ pub use network::keys::NETWORK;
 pub use network::mac::{default_mac, derive_mac, gateway_mac, mac_seed};
 pub use network::overlay::{Overlay, UnknownNeighbor, overlay_mtu};
 pub use network::parent::{LOCAL_VLANS, Lan, Parent, ParentKind, Trunk};
-pub use network::routing::{GatewayMode, Routing, Routings};
+pub use network::routing::{GatewayMode, NetworkDefinition, Routing};
 pub use network::subnet::{Family, Subnet};
 pub use network::{Driver, MIN_IPV6_MTU, Network, Reserved};
 pub use policy::released::{BadRule, Rule, RuleTarget};
@@ -79,6 +80,8 @@ pub use port::remote::{REMOTE, Remote};
 pub use port::selectors::{ENDPOINT, Selectors};
 pub use port::{Address, BadAddress, Port};
 pub use reference::{json_schema, manual_page};
+#[doc(hidden)]
+pub use released::Routings;
 pub use schema::Schema;
 pub use service::Service;
 pub use service::balancing::{Affinity, Balance, BalancingPolicy, Idle};

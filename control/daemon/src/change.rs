@@ -27,8 +27,8 @@ fn check_bypassed_rules(model: &model::Model, object: &model::Stored) -> Result<
                 .port_conflict(&model.networks.get(&port.network)?.spec, &port)
         }
         model::Stored::Network(body) => {
-            let network = config::Network::from_json(body.clone()).ok()?;
-            let routing = config::Routing::from_json(body.clone());
+            let config::NetworkDefinition { network, routing, .. } =
+                config::NetworkDefinition::from_json(body.clone()).ok()?;
             let mut endpoints = model.endpoints_of(object.name());
             endpoints.find_map(|endpoint| routing.port_conflict(&network, &endpoint.spec))
         }

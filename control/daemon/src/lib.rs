@@ -48,6 +48,7 @@ mod path_probes;
 pub mod plugin_data;
 mod port_conflicts;
 mod reconcile;
+mod released;
 pub mod reload;
 mod shutdown;
 mod start;

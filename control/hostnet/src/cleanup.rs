@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use netdev::netlink::Error;
 use netdev::netlink::conntrack::{Conntrack, Entry, ListedEntry, Selection};
 
+use crate::HostSetup;
 use crate::stale::{Changes, Filter, local_address_test};
-use crate::{Networks, Setup};
 
 /// Sending and decoding this many entries takes as long as a dump of an empty table.
 const ENTRIES_PER_EMPTY_DUMP: usize = 4096;
@@ -20,14 +20,14 @@ const DUMP_ATTEMPTS: usize = 3;
 
 /// The latest NAT rules. The control thread sets them before it installs them, and the cleanup threads read them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SharedRules(Arc<Mutex<Arc<(Setup, Networks)>>>);
+pub(crate) struct SharedRules(Arc<Mutex<Arc<HostSetup>>>);
 
 impl SharedRules {
-    pub(crate) fn set(&self, setup: Setup, networks: Networks) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new((setup, networks));
+    pub(crate) fn set(&self, setup: HostSetup) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(setup);
     }
 
-    fn latest(&self) -> Arc<(Setup, Networks)> {
+    fn latest(&self) -> Arc<HostSetup> {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -118,13 +118,13 @@ impl Dumper {
     ) {
         let started = Instant::now();
         let result = self.with_socket(|socket| {
-            let (setup, networks) = &*rules.latest();
-            let mut filter = Filter::new(changes, setup, networks, local_address_test());
+            let setup = &*rules.latest();
+            let mut filter = Filter::new(changes, setup, local_address_test());
             let mut entries =
                 list(socket, selections, |entry| is_selected(entry) && filter.is_stale(entry))?;
             // Rules that were installed during the dump may have created some of the entries.
-            let (setup, networks) = &*rules.latest();
-            let mut filter = Filter::new(changes, setup, networks, local_address_test());
+            let setup = &*rules.latest();
+            let mut filter = Filter::new(changes, setup, local_address_test());
             entries.retain(|listed| filter.is_stale(&listed.entry));
             entries.into_iter().try_for_each(|entry| socket.delete(entry))
         });

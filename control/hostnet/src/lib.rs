@@ -1,6 +1,6 @@
 //! The host's own network stack: routes, NAT, IP forwarding and firewalls.
 //!
-//! The switch describes what it needs as a [`Setup`] and its [`Networks`]. A [`Host`] applies that to the kernel, and
+//! The switch describes what it needs as a [`HostSetup`]. A [`Host`] applies that to the kernel, and
 //! restores it when other programs change it. Everything is left in place when heddle exits.
 //!
 //! | module | contents |
@@ -24,6 +24,7 @@ mod host;
 mod link;
 mod networks;
 mod record;
+mod released;
 pub mod routes;
 mod ruleset;
 mod setup;
@@ -31,5 +32,7 @@ mod stale;
 
 pub use devices::prepare_device;
 pub use host::Host;
-pub use networks::{Forward, NetworkDevice, Networks};
-pub use setup::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};
+pub use networks::{Forward, NetworkDevice};
+#[doc(hidden)]
+pub use released::{Networks, Setup};
+pub use setup::{BridgedSubnet, HostSetup, Publication, RoutedSubnet, Transit};

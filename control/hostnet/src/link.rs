@@ -9,11 +9,11 @@ use ipnet::IpNet;
 use netdev::netlink::address::Prefix;
 use netdev::netlink::{Error, Netlink};
 
-use crate::Setup;
+use crate::HostSetup;
 use crate::ruleset::to_prefix;
 
 /// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
-pub(crate) fn restore_link(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
+pub(crate) fn restore_link(netlink: &mut Netlink, setup: &HostSetup) -> Result<Option<u32>, Error> {
     let Some(link) = netlink.link(&setup.device)? else { return Ok(None) };
     if link.mac != setup.mac {
         netlink.set_mac(link.index, setup.mac)?;
@@ -30,7 +30,7 @@ pub(crate) fn restore_link(netlink: &mut Netlink, setup: &Setup) -> Result<Optio
 pub(crate) fn configure_ip(
     netlink: &mut Netlink,
     index: u32,
-    setup: &Setup,
+    setup: &HostSetup,
     is_v4: bool,
     applied_routes: &mut Option<BTreeSet<Prefix>>,
 ) -> Result<(), Error> {
@@ -81,7 +81,7 @@ fn is_duplicate(error: &Error) -> bool {
 }
 
 /// The link's desired addresses, and its routes with their source addresses.
-fn desired_state(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
+fn desired_state(setup: &HostSetup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
     let gateways = subnets().map(|subnet| to_prefix(subnet.gateway.into()));

@@ -6,21 +6,7 @@ use config::Routing;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
-use crate::{Publication, Setup};
-
-/// The desired configuration of the host's kernel for the networks' devices. [`Setup`] describes the shared link.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct Networks {
-    /// The name prefix of every device that is not a Linux bridge.
-    pub prefix: String,
-    /// The devices.
-    pub devices: Vec<NetworkDevice>,
-    /// The DNAT targets of each published port range in the [`Setup`].
-    pub forwards: Vec<Forward>,
-    /// `host.last_drop_is_policy`.
-    pub last_drop_is_policy: bool,
-}
+use crate::{HostSetup, Publication};
 
 /// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,13 +89,7 @@ impl NetworkDevice {
     }
 }
 
-impl Networks {
-    /// The configuration without per-network devices: every published port is DNATed to its placeholder address on the shared link.
-    pub fn of(setup: &Setup) -> Self {
-        let forwards = setup.publications.iter().cloned().map(Forward::to_placeholders).collect();
-        Self { forwards, ..Self::default() }
-    }
-
+impl HostSetup {
     /// The per-network devices through which the host reaches endpoints directly, rather than through the shared link.
     pub(crate) fn on_link(&self) -> impl Iterator<Item = &NetworkDevice> {
         self.devices.iter().filter(|device| device.is_on_link)
@@ -126,15 +106,15 @@ impl Networks {
     }
 
     /// The DNAT target of a new connection to a local address.
-    pub fn target(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
-        self.forward(setup, protocol, to)?.dnat_target(to)
+    pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
+        self.forward(protocol, to)?.dnat_target(to)
     }
 
     /// The published port that matches a local address and port.
-    pub(crate) fn forward(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<&Forward> {
+    pub(crate) fn forward(&self, protocol: u8, to: SocketAddr) -> Option<&Forward> {
         let forward =
             self.forwards.iter().find(|forward| forward.publication.contains(protocol, to));
-        forward.filter(|_| !setup.is_dnat_exempt(protocol, to))
+        forward.filter(|_| !self.is_dnat_exempt(protocol, to))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The desired host configuration that all networks have in common, including the shared link: heddle's TAP to the host's kernel.
+//! The desired configuration of the host's kernel. The *shared link* is the TAP that all networks have in common.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,9 +8,12 @@ use config::Firewall;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
+use crate::{Forward, NetworkDevice};
+
 /// The desired configuration of the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Setup {
+#[non_exhaustive]
+pub struct HostSetup {
     /// The name of the shared link's TAP device. heddle's nftables table has the same name.
     pub device: String,
     /// The host's MAC address on the shared link.
@@ -23,8 +26,6 @@ pub struct Setup {
     pub subnets: Vec<RoutedSubnet>,
     /// The routed subnets that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
-    /// The published ports.
-    pub publications: Vec<Publication>,
     /// The long published port ranges for which the proxy listens only on the first port. nftables redirects the other ports to it.
     pub redirected: Vec<Publication>,
     /// Sockets of local programs at published ports, with their protocols. Their traffic is not translated.
@@ -36,6 +37,14 @@ pub struct Setup {
     pub firewall: Firewall,
     /// Whether the host may also forward traffic that is unrelated to heddle.
     pub forward_other: bool,
+    /// The name prefix of every device that is not a Linux bridge.
+    pub prefix: String,
+    /// The networks' own devices.
+    pub devices: Vec<NetworkDevice>,
+    /// The published ports, with their DNAT targets.
+    pub forwards: Vec<Forward>,
+    /// `host.last_drop_is_policy`.
+    pub last_drop_is_policy: bool,
 }
 
 /// The addresses of the shared link between the host's kernel and heddle, for one IP version.
@@ -86,20 +95,37 @@ pub struct Publication {
     pub targets: Vec<IpAddr>,
 }
 
-impl Setup {
+impl HostSetup {
+    /// The published ports.
+    pub fn publications(&self) -> impl Iterator<Item = &Publication> {
+        self.forwards.iter().map(|forward| &forward.publication)
+    }
+
+    /// Whether both need the same devices, addresses and routes.
+    pub(crate) fn has_same_links(&self, other: &Self) -> bool {
+        self.device == other.device
+            && self.mac == other.mac
+            && self.transits == other.transits
+            && self.subnets == other.subnets
+            && self.bridged == other.bridged
+            && self.devices == other.devices
+            && self.firewall == other.firewall
+            && self.placeholders() == other.placeholders()
+    }
+
     /// Whether packets of an IP version have to be forwarded.
-    pub fn forwards(&self, is_v4: bool) -> bool {
+    pub fn needs_forwarding(&self, is_v4: bool) -> bool {
         let needs_forwarding = |publication: &Publication| {
             publication.dnat_targets().any(|target| target.is_ipv4() == is_v4)
                 && !publication.address.is_some_and(|address| address.is_loopback())
         };
         self.transit(is_v4).is_some_and(|transit| transit.has_egress)
-            || self.publications.iter().any(needs_forwarding)
+            || self.publications().any(needs_forwarding)
     }
 
     /// The placeholder DNAT addresses of all published ports.
     pub(crate) fn placeholders(&self) -> BTreeSet<IpAddr> {
-        self.publications.iter().flat_map(|publication| &publication.targets).copied().collect()
+        self.publications().flat_map(|publication| &publication.targets).copied().collect()
     }
 
     pub(crate) fn transit(&self, is_v4: bool) -> Option<&Transit> {
@@ -107,8 +133,8 @@ impl Setup {
     }
 
     /// The placeholder address to which a new connection to the local address `to` is DNATed.
-    pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let publications = self.publications.iter().filter(|ports| ports.contains(protocol, to));
+    pub(crate) fn placeholder(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
+        let publications = self.publications().filter(|ports| ports.contains(protocol, to));
         let mut dnat_ips = publications.flat_map(Publication::dnat_targets);
         dnat_ips
             .find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_dnat_exempt(protocol, to))

@@ -12,7 +12,7 @@ use netdev::netlink::conntrack::{Entry, Selection};
 use netdev::netlink::nftables::status;
 use netdev::netlink::route::NoRoute;
 
-use crate::{Forward, Networks, Setup};
+use crate::{Forward, HostSetup};
 
 /// The configuration changes since the last conntrack clean-up, which determine the entries that are stale.
 #[derive(Debug, Clone, Default)]
@@ -33,7 +33,7 @@ pub(crate) struct Changes {
 
 impl Changes {
     /// Records the DNAT targets and proxy ports of a setup.
-    pub(crate) fn record_targets(&mut self, setup: &Setup) {
+    pub(crate) fn record_targets(&mut self, setup: &HostSetup) {
         self.old_dnat_ips.extend(setup.placeholders());
         self.proxy_ports.extend(setup.proxy_ports());
     }
@@ -64,8 +64,7 @@ impl Changes {
 /// Decides which entries are stale during one dump of the conntrack table.
 pub(crate) struct Filter<'a, F> {
     changes: &'a Changes,
-    setup: &'a Setup,
-    networks: &'a Networks,
+    setup: &'a HostSetup,
     /// The subnets whose connections to external hosts are translated, sorted.
     snat_subnets: Vec<IpNet>,
     is_local: F,
@@ -75,17 +74,12 @@ pub(crate) struct Filter<'a, F> {
 }
 
 impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
-    pub(crate) fn new(
-        changes: &'a Changes,
-        setup: &'a Setup,
-        networks: &'a Networks,
-        is_local: F,
-    ) -> Self {
+    pub(crate) fn new(changes: &'a Changes, setup: &'a HostSetup, is_local: F) -> Self {
         let mut port_is_published = vec![false; 1 << u16::BITS];
-        for ports in setup.publications.iter().map(|publication| &publication.ports) {
+        for ports in setup.publications().map(|publication| &publication.ports) {
             port_is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
         }
-        let subnets = networks.on_link().flat_map(|device| {
+        let subnets = setup.on_link().flat_map(|device| {
             let subnets = device.addresses.iter().map(IpNet::trunc);
             subnets.filter(|subnet| device.routing.translates(subnet.addr().is_ipv4()))
         });
@@ -94,7 +88,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(transit_ips).collect();
         snat_subnets.sort_unstable();
         let forward_cache = HashMap::new();
-        Self { changes, setup, networks, snat_subnets, is_local, port_is_published, forward_cache }
+        Self { changes, setup, snat_subnets, is_local, port_is_published, forward_cache }
     }
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
@@ -122,7 +116,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         }
         // An egress connection that lacks SNAT is stale: it began while the NAT rules were missing.
         if self.is_masqueraded(source.ip())
-            && self.networks.device_of(destination.ip()).is_none()
+            && self.setup.device_of(destination.ip()).is_none()
             && !self.is_reachable_without_nat(source.ip())
             && !(self.is_local)(source.ip())
             && !(self.is_local)(destination.ip())
@@ -163,8 +157,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     fn find_forward(&mut self, entry: &Entry) -> Option<&'a Forward> {
         let key @ (protocol, to) = (entry.protocol, entry.original[1]);
         self.port_is_published[usize::from(to.port())].then_some(())?;
-        let (networks, setup) = (self.networks, self.setup);
-        *self.forward_cache.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
+        let setup = self.setup;
+        *self.forward_cache.entry(key).or_insert_with(|| setup.forward(protocol, to))
     }
 
     fn is_masqueraded(&self, address: IpAddr) -> bool {
@@ -175,7 +169,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 
     /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply for the first packet of a flow.
     fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
-        let device = self.networks.device_of(address);
+        let device = self.setup.device_of(address);
         device.is_some_and(|device| {
             device.routing.mode(address.is_ipv4()) != GatewayMode::Nat
                 || device.routing.admits_direct_connections()
@@ -217,17 +211,15 @@ mod tests {
 
     fn is_stale(changes: &Changes, protocol: u8, status: u32, sockets: [&str; 3]) -> bool {
         let (prefix, gateway) = ("10.0.9.0/24".parse().unwrap(), [10, 0, 9, 1].into());
-        let setup = Setup {
+        let setup = HostSetup {
             subnets: vec![RoutedSubnet { prefix, gateway, is_internal: false }],
-            publications: vec![publication(53..=53)],
-            ..Setup::default()
+            forwards: vec![Forward::to_placeholders(publication(53..=53))],
+            ..HostSetup::default()
         };
         let [from, to, responder] = sockets.map(|socket| socket.parse().unwrap());
         let entry = Entry { protocol, original: [from, to], reply: [responder, from], status };
         let host_ips = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
-        let networks = Networks::of(&setup);
-        Filter::new(changes, &setup, &networks, |address| host_ips.contains(&address))
-            .is_stale(&entry)
+        Filter::new(changes, &setup, |address| host_ips.contains(&address)).is_stale(&entry)
     }
 
     #[test]

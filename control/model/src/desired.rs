@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use config::{
-    Access, Config, ConfigFile, Guest, Network, OUTSIDE, ObjectValidator, Outside, Problem,
-    Routing, Routings, Selectors,
+    Access, Config, ConfigFile, Guest, Network, NetworkDefinition, OUTSIDE, ObjectValidator,
+    Outside, Problem, Selectors,
 };
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -81,7 +81,7 @@ impl Skipped {
 /// conflicts with other objects, and then add nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Desired {
-    pub(crate) networks: Vec<(Origin, Network)>,
+    pub(crate) networks: Vec<(Origin, NetworkDefinition)>,
     pub(crate) ports: Vec<(Origin, config::Port)>,
     /// The selectors of the ports that were created at run time, by name.
     pub(crate) selectors: Vec<(String, Selectors)>,
@@ -101,7 +101,6 @@ pub struct Desired {
     pub(crate) occupied_ports: BTreeSet<(u8, u16)>,
     /// Whether any outbound static SA uses ESP tunnel mode.
     pub(crate) has_tunnel_sa: bool,
-    pub(crate) routings: Routings,
     validator: ObjectValidator,
 }
 
@@ -109,7 +108,7 @@ impl Desired {
     /// Merges the file's objects with the `stored` ones that don't conflict. The file wins on equal
     /// names.
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
-        Self::merge(Self::default(), config, &[], stored)
+        Self::of_file(&config.clone().into(), stored, &GuestStates::default(), None)
     }
 
     /// Like [`Desired::new`], with all keys of the file, and with guests where they were last observed. With the validator of the
@@ -123,12 +122,11 @@ impl Desired {
         let desired = Self {
             keeps_remotes: current.is_some(),
             validator: current.map(ObjectValidator::remotes_only).unwrap_or_default(),
-            routings: file.routings.clone(),
             access: file.access.clone(),
             guest_states: guest_states.clone(),
             ..Self::default()
         };
-        Self::merge(desired, &file.config, &file.guests, stored)
+        Self::merge(desired, file, stored)
     }
 
     /// Like [`Desired::new`], but keeps the remotes of the current model, which `current` has validated. Neither this nor a plan then visits
@@ -138,14 +136,12 @@ impl Desired {
         config: &Config,
         stored: &[Stored],
     ) -> (Self, Vec<Skipped>) {
-        let validator = current.remotes_only();
-        Self::merge(Self { keeps_remotes: true, validator, ..Self::default() }, config, &[], stored)
+        Self::of_file(&config.clone().into(), stored, &GuestStates::default(), Some(current))
     }
 
     fn merge(
         mut desired: Self,
-        config: &Config,
-        guests: &[Guest],
+        ConfigFile { config, networks, guests, .. }: &ConfigFile,
         stored: &[Stored],
     ) -> (Self, Vec<Skipped>) {
         let mut skipped = Vec::new();
@@ -160,8 +156,11 @@ impl Desired {
             record_skip(&sa.peer, desired.validator.add_sa(sa));
             desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
-        for network in &config.networks {
-            record_skip(&network.name, desired.insert_network(Origin::File, network.clone()));
+        for definition in networks {
+            record_skip(
+                &definition.network.name,
+                desired.insert_network(Origin::File, definition.clone()),
+            );
         }
         for service in &config.services {
             record_skip(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
@@ -188,11 +187,6 @@ impl Desired {
         (desired, skipped)
     }
 
-    /// Sets the NAT and gateway mode settings of the configuration file's networks.
-    pub fn route(&mut self, routings: &Routings) {
-        self.routings.extend(routings.clone());
-    }
-
     /// Adds the TAP ports that connect the host's kernel to each network, and the shared egress link if the host is
     /// attached to a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
@@ -204,7 +198,7 @@ impl Desired {
         let is_published = self.services().any(config::Service::is_published);
         let has_bridge = self.networks().any(|network| network.bridge().is_some());
         if outside.masquerade && has_host_port || is_published || has_bridge {
-            let result = self.insert_network(Origin::File, outside.network());
+            let result = self.insert_network(Origin::File, outside.network().into());
             let result = result.and_then(|()| self.insert_port(Origin::File, outside.port()));
             record_conflict(skipped, OUTSIDE, result);
         }
@@ -245,11 +239,7 @@ impl Desired {
         match object {
             Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
             Stored::Network(_) => {
-                self.add_network(Network::from_json(body.clone())?)?;
-                let routing =
-                    Some(Routing::from_json(body)).filter(|routing| *routing != Routing::DEFAULT);
-                self.routings.extend(routing.map(|routing| (object.name().to_owned(), routing)));
-                Ok(())
+                self.insert_network(Origin::Api, NetworkDefinition::from_json(body)?)
             }
             Stored::Endpoint(_) => {
                 match Guest::from_json(&body) {
@@ -281,7 +271,7 @@ impl Desired {
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.networks().filter_map(|network| network.overlay?.vni).collect();
-        for (_, network) in &mut self.networks {
+        for (_, NetworkDefinition { network, .. }) in &mut self.networks {
             let subnets: BTreeSet<_> = network.subnets.iter().map(|subnet| subnet.prefix).collect();
             if let Some(overlay) = &mut network.overlay
                 && let Some((vni, prefixes)) = vnis.get(&*network.name)
@@ -321,7 +311,7 @@ impl Desired {
 
     /// The networks.
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
-        self.networks.iter().map(|(_, network)| network)
+        self.networks.iter().map(|(_, definition)| &definition.network)
     }
 
     /// Sets the underlay. Call it before adding peers and overlays.
@@ -361,7 +351,7 @@ impl Desired {
 
     /// Adds a network that was created at run time.
     pub fn add_network(&mut self, network: Network) -> Result<(), Vec<Problem>> {
-        self.insert_network(Origin::Api, network)
+        self.insert_network(Origin::Api, network.into())
     }
 
     /// Adds an endpoint that was created at run time.
@@ -369,9 +359,13 @@ impl Desired {
         self.insert_port(Origin::Api, port)
     }
 
-    fn insert_network(&mut self, origin: Origin, network: Network) -> Result<(), Vec<Problem>> {
-        self.validator.add_network(&network)?;
-        self.networks.push((origin, network));
+    fn insert_network(
+        &mut self,
+        origin: Origin,
+        definition: NetworkDefinition,
+    ) -> Result<(), Vec<Problem>> {
+        self.validator.add_network(&definition.network)?;
+        self.networks.push((origin, definition));
         Ok(())
     }
 

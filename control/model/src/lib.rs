@@ -38,6 +38,7 @@ pub mod ipam;
 mod network;
 mod overlay;
 mod plan;
+mod released;
 mod selector_index;
 mod service;
 mod service_index;
@@ -53,7 +54,7 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 use config::service::BackendTarget;
-use config::{OUTSIDE, Outside, Routing, Routings};
+use config::{OUTSIDE, Outside, Routing};
 use dataplane::ids::{PortId, SegmentId};
 
 pub use address_index::{AddressIndex, EndpointRef};
@@ -103,8 +104,8 @@ pub struct Model {
     acl_references: Map<(String, String), ()>,
     /// The set of (segment, backend without its port, service name) triples, for finding the services that use a backend.
     backend_index: Map<(SegmentId, BackendTarget, String), ()>,
-    /// The NAT and gateway mode settings of each network that does not use the defaults.
-    routings: Arc<Routings>,
+    /// The later keys of each network that has any. They are not in `networks`, whose type is released.
+    routings: Map<String, Routing>,
     /// The peers whose backends get no new connections from this host, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
 }

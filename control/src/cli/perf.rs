@@ -279,7 +279,7 @@ fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let plan = Inventory::default().plan_over(&desired, &underlay, Duration::ZERO);
     let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
     let (model, mut peer_paths) = (plan.next.model(), PeerPaths::default());
-    switch::host_network::planned(model, &mut peer_paths);
+    switch::host_network::predict_setup(model, &mut peer_paths);
     Ok(switch::compile::compile_all(model, &peer_paths, seed))
 }
 

@@ -43,7 +43,11 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     }
     let state_dir = Host::default().state;
     let path = state_dir.join(GENERATED_CONFIG_FILE);
-    let text = match path.exists().then(|| Config::load(&path)).transpose()? {
+    let text = match path
+        .exists()
+        .then(|| config::ConfigFile::load(&path).map(|file| file.config))
+        .transpose()?
+    {
         Some(Config { underlay: Some(_), .. }) => None,
         Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + UNDERLAY_TOML),
         None => Some(generate_config(&[])?),
@@ -80,7 +84,11 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
 /// Writes the default configuration if the file is missing or empty, and adds what the options ask for to a file that `heddle setup` wrote.
 fn write_config(Options { underlay, pods }: &Options) -> Result<Config, Failure> {
     let path = Path::new(CONFIG_PATH);
-    let old_config = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
+    let old_config = path
+        .exists()
+        .then(|| config::ConfigFile::load(path).map(|file| file.config))
+        .transpose()?
+        .unwrap_or_default();
     let text = if old_config == Config::default() {
         let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_CONFIG_FILE));
         generated_file.or_else(|_| generate_config(&pods.subnets))?

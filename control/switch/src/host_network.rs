@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use config::{OUTSIDE, Outside};
 use hostnet::routes::{self, Candidate, Conflict};
-use hostnet::{Host, Networks, Setup};
+use hostnet::{Host, HostSetup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::{Change, Endpoint, Model, Service};
@@ -24,6 +24,8 @@ use netdev::netlink::Netlink;
 use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
+#[doc(hidden)]
+pub use crate::released::{planned, planned_with_networks};
 use crate::{Switch, SwitchError, compile};
 pub use networks::may_have_backends;
 
@@ -73,13 +75,8 @@ impl HostNetwork {
     }
 
     /// The setup that is applied to the kernel.
-    pub fn applied(&self) -> Option<&Setup> {
-        self.host.setup()
-    }
-
-    /// The per-network devices and the DNAT targets of published ports that are applied to the kernel.
-    pub fn networks(&self) -> &Networks {
-        self.host.networks()
+    pub fn setup(&self) -> Option<&HostSetup> {
+        self.host.applied()
     }
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
@@ -144,12 +141,12 @@ impl HostNetwork {
         HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
     }
 
-    fn apply(&mut self, model: &Model, desired: Option<(Setup, Networks)>, has_devices: bool) {
+    fn apply(&mut self, model: &Model, desired: Option<HostSetup>, has_devices: bool) {
         match desired {
-            Some((setup, mut networks)) if has_devices => {
-                self.set_policy_routing(model, &mut networks);
-                networks.last_drop_is_policy = self.last_drop_is_policy;
-                self.host.apply_networks(setup, networks);
+            Some(mut setup) if has_devices => {
+                self.set_policy_routing(model, &mut setup);
+                setup.last_drop_is_policy = self.last_drop_is_policy;
+                self.host.configure(setup);
             }
             Some(_) => self.host.suspend(),
             None => self.host.release(),
@@ -237,14 +234,14 @@ impl HostUpdater<'_> {
             self.host_devices();
         let (settings, routes) = (&self.host_network.settings, self.host_network.routes());
         let desired = desired_setup(model, settings, routes, |port| self.has_device(port));
-        let setup = desired.map(|(mut setup, networks)| {
+        let setup = desired.map(|mut setup| {
             setup.exempt = self.ports.reservations.conflicting_sockets();
             setup.redirected = self.ports.reservations.redirected_ranges();
             if uses_xdp {
                 let to_range = |&(protocol, port): &PublishedPort| (protocol, port..=port);
                 setup.bypassed.extend(self.ports.xdp_ports.iter().map(to_range));
             }
-            (setup, networks)
+            setup
         });
         self.host_network.devices = devices;
         self.host_network.apply(model, setup, has_devices);
@@ -351,20 +348,15 @@ fn desired_setup(
     settings: &Outside,
     routes: HostRoutes<'_>,
     is_served: impl Fn(&Endpoint) -> bool,
-) -> Option<(Setup, Networks)> {
-    let networks = networks::from_model(model, settings, routes, is_served);
-    let publications =
-        networks.forwards.iter().map(|forward| forward.publication.clone()).collect();
-    Some((setup::from_model(model, settings, routes, publications)?, networks))
+) -> Option<HostSetup> {
+    let mut setup =
+        setup::from_model(model, settings, routes, networks::port_forwards(model, routes))?;
+    setup.devices = networks::devices(model, settings, routes, is_served);
+    Some(setup)
 }
 
 /// The setup that `model` would get on a host without conflicting routes. The chosen routes are added to `paths`.
-pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<Setup> {
-    planned_with_networks(model, paths).map(|(setup, _)| setup)
-}
-
-/// Like [`planned`], but also returns the configuration of the per-network devices.
-pub fn planned_with_networks(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
+pub fn predict_setup(model: &Model, paths: &mut PeerPaths) -> Option<HostSetup> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peer_ips(model)).routed;
     paths.host_routes = Arc::new(routed);

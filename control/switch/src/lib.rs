@@ -48,6 +48,7 @@ mod path_mtu;
 mod peers;
 pub mod plane;
 mod reconcile;
+mod released;
 pub mod sa;
 mod service_removal;
 mod shared_ports;

@@ -23,6 +23,14 @@ use crate::tables::Tables;
 use crate::tables::conntrack::probe;
 use crate::{cache, walk};
 
+/// A packet that has missed the kernel's flow table.
+#[derive(Clone, Copy)]
+pub(crate) struct Miss {
+    segment: Segment,
+    /// Whether its flow had no offloadable decision before it, as when it needs a new conntrack entry.
+    is_first: bool,
+}
+
 /// Installs and revokes offloaded flows for one worker.
 pub struct Installer {
     table: Arc<Table>,
@@ -30,8 +38,6 @@ pub struct Installer {
     prober: Prober,
     /// The flow hashes of packets that missed the kernel's flow table and that this worker has not yet transmitted.
     unsent_packets: Vec<FlowHash>,
-    /// Whether the current packet's flow has no offloadable decision yet, as when it needs a new conntrack entry.
-    lacks_decision: bool,
     /// Whether a reply flow was installed for a SYN since the last [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
     /// The conntrack [generation](crate::tables::conntrack::Table::revocation_generation) at the last revocation of port-wildcard
@@ -49,7 +55,6 @@ impl Installer {
             devices: Arc::default(),
             prober,
             unsent_packets: Vec::with_capacity(BATCH),
-            lacks_decision: false,
             has_bypassed_reply: false,
             revocation_generation: 0,
             is_observing: false,
@@ -102,7 +107,7 @@ impl Installer {
         verdicts: &mut Vec<Verdict>,
     ) {
         for packet in packets {
-            let mut miss = self.devices.arriving(tables, packet.in_port, packet.data());
+            let mut miss = self.parse_miss(tables, packet);
             let (Continue(verdict) | Break(verdict)) =
                 self.process_miss(state, tables, &mut miss, packet);
             self.install_after_miss(state, tables, miss, verdict, packet);
@@ -117,7 +122,7 @@ impl Installer {
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        missed: &mut Option<Segment>,
+        missed: &mut Option<Miss>,
         packet: &mut Packet,
     ) -> Step<Verdict> {
         let (from, addresses) = classify_one(state, tables, packet);
@@ -130,15 +135,15 @@ impl Installer {
             && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)
         {
             if let Some(missed) = missed.take() {
-                self.record_unsent_packet(&missed.fields);
+                self.record_unsent_packet(&missed.segment.fields);
             }
             return Continue(Verdict::Forward(egress));
         }
-        if let Some(missed) = *missed {
+        if let Some(missed) = missed {
             self.sync_conntrack(state, tables, missed);
         }
         if is_cached {
-            walk::decide_cached(state, tables, &from, addresses, packet)
+            walk::cached::decide(state, tables, &from, addresses, packet)
         } else {
             walk::decide::<Untraced>(state, tables, &from, addresses, packet)
         }
@@ -151,22 +156,28 @@ impl Installer {
         state: &mut WorkerState,
         tables: &Tables,
         packet: &Packet,
-    ) -> Option<Segment> {
-        let miss = self.devices.arriving(tables, packet.in_port, packet.data())?;
-        self.sync_conntrack(state, tables, miss);
+    ) -> Option<Miss> {
+        let mut miss = self.parse_miss(tables, packet)?;
+        self.sync_conntrack(state, tables, &mut miss);
         Some(miss)
+    }
+
+    #[inline(always)]
+    fn parse_miss(&self, tables: &Tables, packet: &Packet) -> Option<Miss> {
+        let segment = self.devices.arriving(tables, packet.in_port, packet.data())?;
+        Some(Miss { segment, is_first: false })
     }
 
     /// Syncs conntrack with the offloaded flows of a missed packet's connection, and revokes those flows if the packet makes them stale.
     #[inline(never)]
-    fn sync_conntrack(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
-        let Segment { fields, tcp_flags, .. } = missed;
+    fn sync_conntrack(&mut self, state: &mut WorkerState, tables: &Tables, miss: &mut Miss) {
+        let Segment { fields, tcp_flags, .. } = miss.segment;
         let devices = &*self.devices;
         let forward_flow = self.table.find_connection(&fields);
         let decision = forward_flow
             .map(|entry| entry.decision())
             .or_else(|| self.prober.decide_flow(state, tables, devices, fields));
-        self.lacks_decision = decision.is_none();
+        miss.is_first = decision.is_none();
         let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
         let reverse_flow = result.and_then(|result| self.table.find_connection(&result.reversed()));
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
@@ -176,13 +187,17 @@ impl Installer {
             |entry: &Entry<'_>| is_outdated(entry) || entry.decision().matched != fields;
         let outdated = [forward_flow.filter(is_replaced), reverse_flow.filter(is_outdated)];
         // The flows are retired first, so that the kernel records no further TCP events in them.
-        outdated.iter().flatten().for_each(Entry::retire);
+        for entry in outdated.iter().flatten() {
+            entry.retire();
+        }
         for entry in [forward_flow, reverse_flow].into_iter().flatten() {
             entry.take_events(|events| {
                 self.prober.replay(state, tables, devices, &entry.decision(), events)
             });
         }
-        outdated.into_iter().flatten().for_each(retire_as_stale);
+        for entry in outdated.into_iter().flatten() {
+            retire_as_stale(entry);
+        }
     }
 
     /// Installs the flow of a packet that missed the kernel's flow table, once the pipeline has forwarded it.
@@ -191,19 +206,20 @@ impl Installer {
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        missed: Option<Segment>,
+        missed: Option<Miss>,
         verdict: Verdict,
         packet: &Packet,
     ) {
-        let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
+        let Some(miss) = &missed else { return };
+        let Segment { fields, tcp_flags, .. } = miss.segment;
         let hash = self.record_unsent_packet(&fields);
         let Verdict::Forward(egress) = verdict else { return };
-        self.revoke_replies(tables, fields, egress, packet);
+        self.revoke_replies(tables, miss, egress, packet);
         if tcp_flags & (FIN | RST) == 0
             && self.devices.can_offload(tables, (packet.in_port, &fields), (egress, packet.data()))
             && self.table.find(&fields, hash).is_none()
         {
-            self.install(state, tables, fields, tcp_flags);
+            self.install(state, tables, miss);
         }
     }
 
@@ -279,80 +295,95 @@ impl Installer {
     }
 
     /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They are left over from another connection.
-    fn revoke_replies(&self, tables: &Tables, ingress: Fields, egress: Egress, packet: &Packet) {
+    fn revoke_replies(&self, tables: &Tables, miss: &Miss, egress: Egress, packet: &Packet) {
+        let ingress = miss.segment.fields;
         let egress_flow = self.devices.parse_egress(tables, egress, packet.data());
         let Some(Segment { fields: sent, .. }) = egress_flow else { return };
         let conflicts = |entry: &Entry<'_>, ingress: Fields| {
             entry.decision().result.sockets() != ingress.reversed().sockets()
         };
-        let reply_flow = self.table.find_connection(&sent.reversed());
-        // The conntrack entry is new, so discard the TCP events that the reply flow recorded for an earlier connection.
-        reply_flow.filter(|_| self.lacks_decision).map(|entry| entry.take_events(drop));
-        reply_flow.filter(|entry| conflicts(entry, ingress)).into_iter().for_each(retire_as_stale);
+        if let Some(reply_flow) = self.table.find_connection(&sent.reversed()) {
+            if miss.is_first {
+                // Its TCP events are those of an earlier connection.
+                reply_flow.take_events(drop);
+            }
+            if conflicts(&reply_flow, ingress) {
+                retire_as_stale(reply_flow);
+            }
+        }
         // A stale port-wildcard flow may also match the replies, if the endpoint has become a backend since the last revalidation.
-        let wildcard_flow = self.table.get(&sent.any_ports().reversed());
-        wildcard_flow.filter(|entry| conflicts(entry, ingress.any_ports())).inspect(Entry::retire);
+        if let Some(wildcard_flow) = self.table.get(&sent.any_ports().reversed())
+            && conflicts(&wildcard_flow, ingress.any_ports())
+        {
+            wildcard_flow.retire();
+        }
     }
 
     /// Derives a flow's decision by passing a synthetic packet through the pipeline, and installs it if there is room.
-    fn install(
-        &mut self,
-        state: &mut WorkerState,
-        tables: &Tables,
-        fields: Fields,
-        tcp_flags: u8,
-    ) -> Option<()> {
+    fn install(&mut self, state: &mut WorkerState, tables: &Tables, miss: &Miss) {
+        let Segment { fields, tcp_flags, .. } = miss.segment;
         let devices = &*self.devices;
-        let from = devices.find(fields.device)?.port;
-        self.devices.has_free_slot(from).then_some(())?;
+        let Some(from) = self.port_with_room(&fields) else { return };
+        let Some(decision) = self.prober.decide_flow(state, tables, devices, fields) else {
+            return;
+        };
         // Do not offload a reset connection: if the RST was forged, a worker must see the next packet to reopen the conntrack entry.
-        let decision = self
-            .prober
-            .decide_flow(state, tables, devices, fields)
-            .filter(|_| !probe::saw_closed())?;
-        if is_observed(state, tables, devices, &decision) {
-            return None;
+        if probe::saw_closed() || is_observed(state, tables, devices, &decision) {
+            return;
         }
         // Revoke any old reply flow, so that a worker sees the new connection's first reply. Recorded TCP events have no order.
-        if self.lacks_decision {
-            self.table
-                .find_connection(&decision.result.reversed())
-                .into_iter()
-                .for_each(retire_as_stale);
+        if miss.is_first
+            && let Some(reply_flow) = self.table.find_connection(&decision.result.reversed())
+        {
+            retire_as_stale(reply_flow);
         }
         // No packet follows a SYN until it is delivered, so its flow can be enabled at once without reordering. A port-wildcard flow must
         // wait, since other connections may have packets queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
-        self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
+        if !self.table.insert(&decision, admission, TRACKED) {
+            return;
+        }
+        devices.take_slot(from);
         neighbors::insert(self.table.neighbors(), tables, devices, &decision);
         if is_handshake && tcp_flags & ACK == 0 {
-            self.has_bypassed_reply |= self.install_reply(state, tables, &decision).is_some();
+            self.install_reply(state, tables, &decision);
         }
-        Some(())
     }
 
     /// Installs the flow of the replies to a SYN, so that its SYN-ACK needs no worker.
-    fn install_reply(
-        &mut self,
-        state: &mut WorkerState,
-        tables: &Tables,
-        request: &Decision,
-    ) -> Option<()> {
-        let (devices, fields) = (&*self.devices, request.result.reversed());
-        let from = devices.find(fields.device)?.port;
-        let existing_flow =
-            self.table.find_connection(&fields).or_else(|| self.table.get(&fields.any_ports()));
-        (existing_flow.is_none() && devices.has_free_slot(from)).then_some(())?;
-        let decision = self.prober.decide_reply(state, tables, devices, fields)?;
+    fn install_reply(&mut self, state: &mut WorkerState, tables: &Tables, request: &Decision) {
+        let devices = &*self.devices;
+        let fields = request.result.reversed();
+        let Some(from) = self.port_with_room(&fields) else { return };
+        if self.table.find_connection(&fields).is_some()
+            || self.table.get(&fields.any_ports()).is_some()
+        {
+            return;
+        }
+        let Some(decision) = self.prober.decide_reply(state, tables, devices, fields) else {
+            return;
+        };
         // Offload the reply only if it mirrors the request, because a worker later finds the request's flow by reversing the reply's
         // headers.
         let is_symmetric = decision.result.reversed() == request.matched.without_dscp();
-        (is_symmetric && !is_observed(state, tables, devices, &decision)).then_some(())?;
-        let request = self.table.get(&request.matched)?;
-        self.table.insert_reply(&decision, request, TRACKED).then(|| devices.take_slot(from))?;
-        neighbors::insert(self.table.neighbors(), tables, devices, &decision);
-        Some(())
+        if !is_symmetric || is_observed(state, tables, devices, &decision) {
+            return;
+        }
+        if let Some(request) = self.table.get(&request.matched)
+            && self.table.insert_reply(&decision, request, TRACKED)
+        {
+            devices.take_slot(from);
+            neighbors::insert(self.table.neighbors(), tables, devices, &decision);
+            self.has_bypassed_reply = true;
+        }
+    }
+
+    /// A flow's ingress port, if that may have another flow.
+    #[inline(always)]
+    fn port_with_room(&self, fields: &Fields) -> Option<PortId> {
+        let port = self.devices.find(fields.device)?.port;
+        self.devices.has_free_slot(port).then_some(port)
     }
 }
 

@@ -181,7 +181,7 @@ fn derive_decision(
 ) -> Option<Decision> {
     let (origin, addresses) = classify_one(state, tables, packet);
     let (Continue(verdict) | Break(verdict)) =
-        walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
+        walk::process::<Untraced>(state, tables, &origin, addresses, packet);
     let Verdict::Forward(egress) = verdict else { return None };
     devices
         .can_offload(tables, (packet.in_port, &probe.fields), (egress, packet.data()))

@@ -1,6 +1,5 @@
 //! How the host routes between a network and the outside. The modes are those of Docker's bridge driver.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,8 +8,28 @@ use super::keys::{NETWORK, NetworkKeys as Keys};
 use crate::document::{Fields, Node, Path, keywords};
 use crate::policy::Policy;
 
-/// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
-pub type Routings = BTreeMap<String, Routing>;
+/// All keys of one `[[network]]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NetworkDefinition {
+    /// The keys of version 0.2.0. That type cannot gain a field.
+    pub network: Network,
+    /// The later keys.
+    pub routing: Routing,
+}
+
+impl NetworkDefinition {
+    /// Reads an API body. It fails as [`Network::from_json`] does.
+    pub fn from_json(body: serde_json::Value) -> Result<Self, Vec<crate::Problem>> {
+        Ok(Self { network: Network::from_json(body.clone())?, routing: Routing::from_json(body) })
+    }
+}
+
+impl From<Network> for NetworkDefinition {
+    fn from(network: Network) -> Self {
+        Self { network, routing: Routing::DEFAULT }
+    }
+}
 
 /// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to container engines and to static peers.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use config::Config;
 use switch::Switch;
 use switch::plane::monotonic;
 use switch::sa::end::SaEnd;
@@ -61,7 +60,7 @@ impl OldProcess {
     /// After an error the old process keeps running, and this one must exit.
     pub fn succeed(&mut self, path: &Path) -> Result<TakenOver, Error> {
         // Validate the configuration before the old process releases anything.
-        Config::load(path).map_err(crate::Error::from)?;
+        config::ConfigFile::load(path).map_err(crate::Error::from)?;
         let (version, pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
         let state_format = Some(STATE_FORMAT);
         self.0.send_message(&HandoffMessage::Hello {

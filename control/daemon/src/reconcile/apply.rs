@@ -70,10 +70,12 @@ impl LocalState {
             let len_before = objects.len();
             objects.retain(|object| {
                 let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
-                unplaced_objects.extend(error.map(|error| Skipped::Unplaced {
-                    object: object.clone(),
-                    reason: error.to_string(),
-                }));
+                if let Some(error) = error {
+                    unplaced_objects.push(Skipped::Unplaced {
+                        object: object.clone(),
+                        reason: error.to_string(),
+                    });
+                }
                 error.is_none()
             });
             if objects.len() == len_before {
@@ -94,11 +96,10 @@ impl LocalState {
             Desired::of_file(file, objects, &self.guest_states, Some(&self.validator));
         let plan = self.plan(cluster, file, &mut desired, &mut skipped).ok()?;
         let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_for_good);
-        (is_complete && !self.switch.inventory.affects_remotes(&plan)).then(|| FullPlan {
-            plan,
-            validator: desired.into_census(),
-            skipped,
-        })
+        if !is_complete || self.switch.inventory.affects_remotes(&plan) {
+            return None;
+        }
+        Some(FullPlan { plan, validator: desired.into_census(), skipped })
     }
 
     /// Completes `desired` with the host's and the cluster's settings, and plans it.
@@ -142,11 +143,12 @@ impl LocalState {
         }
         let new_devices =
             added.iter().filter(|&device| !self.stored_devices.contains(device)).cloned();
-        let edits = edits.iter().cloned().chain(new_devices.map(Edit::Occupy));
-        let edits = edits.chain(plan.vnis.iter().cloned().map(Edit::Number));
         let drains = plan.drains.iter().filter(|record| self.is_local_drain(&plan, record));
-        let edits = edits.chain(drains.cloned().map(Edit::Drain));
-        let edits = edits.chain(plan.published.iter().cloned().map(Edit::Publish)).collect();
+        let mut edits = edits.to_vec();
+        edits.extend(new_devices.map(Edit::Occupy));
+        edits.extend(plan.vnis.iter().cloned().map(Edit::Number));
+        edits.extend(drains.cloned().map(Edit::Drain));
+        edits.extend(plan.published.iter().cloned().map(Edit::Publish));
         // A device that is recreated at the same location keeps its record.
         self.departing_devices.retain(|device| !added.contains(device));
         self.write_store(&plan.records, edits)?;

@@ -7,7 +7,7 @@ use config::OUTSIDE;
 use config::service::BackendTarget;
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol;
-use hostnet::{Networks, Setup, firewall};
+use hostnet::{HostSetup, firewall};
 use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
 
@@ -19,8 +19,7 @@ use super::request::{Host, Packet, Protocol, Question};
 /// The devices, routes and NAT rules that heddle has configured in the host's kernel.
 pub(super) struct HostKernel<'a> {
     pub(super) model: &'a Model,
-    pub(super) setup: &'a Setup,
-    pub(super) networks: &'a Networks,
+    pub(super) setup: &'a HostSetup,
     /// Whether the state comes from a running daemon rather than a file, so that this host's addresses and firewall can be consulted.
     pub(super) is_live: bool,
 }
@@ -74,10 +73,10 @@ impl HostKernel<'_> {
     /// How the host's kernel reaches `address`: the switch port, the source and destination MAC addresses, and the host device's name.
     fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
-        let Some(device) = self.networks.device_of(address) else {
+        let Some(device) = self.setup.device_of(address) else {
             let is_routed_via_outside_tap =
                 self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
-                    || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
+                    || self.setup.publications().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
             let macs = [port.mac, network.gateway_mac];
             return is_routed_via_outside_tap.then_some((&**port, macs, &*self.setup.device));
@@ -102,8 +101,8 @@ impl HostKernel<'_> {
         let is_redirected_by_xdp = is_underlay
             && xdp_ports.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
-        self.networks
-            .target(self.setup, protocol, to)
+        self.setup
+            .target(protocol, to)
             .filter(|_| is_local && !is_redirected_by_xdp && !to.ip().is_loopback())
     }
 }

@@ -27,7 +27,7 @@ use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol;
-use hostnet::{Networks, Setup};
+use hostnet::HostSetup;
 use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::packet::address::Socket;
@@ -77,7 +77,7 @@ pub struct Simulator {
     model: Model,
     paths: PeerPaths,
     /// The devices, routes and NAT rules that heddle configures in the host's kernel, if any.
-    host_setup: Option<(Setup, Networks)>,
+    host_setup: Option<HostSetup>,
     /// The ports that have a device, as opposed to those still waiting for one.
     active_ports: Vec<PortId>,
     now: Nanos,
@@ -110,11 +110,10 @@ impl Simulator {
             acl_conntrack: has_acls.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
-        let setup = switch.host_network.applied().cloned();
         Self {
             model: model.clone(),
             paths: switch.ways().rehearsal(model),
-            host_setup: setup.zip(Some(switch.host_network.networks().clone())),
+            host_setup: switch.host_network.setup().cloned(),
             active_ports: active_ports.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
@@ -128,7 +127,7 @@ impl Simulator {
         let active_ports =
             model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
         let mut paths = PeerPaths::planned(&model);
-        let host_setup = host_network::planned_with_networks(&model, &mut paths);
+        let host_setup = host_network::predict_setup(&model, &mut paths);
         Ok(Self { model, paths, host_setup, active_ports, now: Nanos::SECOND, live: None })
     }
 
@@ -168,7 +167,7 @@ impl Simulator {
         let out_ports = egress_ports(&trace.events);
         let host_egress =
             host_devices.iter().find(|(port, _)| out_ports.contains(port) && **port != input.port);
-        let shared_link = self.host_setup.as_ref().map_or("", |(setup, _)| &setup.device);
+        let shared_link = self.host_setup.as_ref().map_or("", |setup| &setup.device);
         let kernel = host_egress.and_then(|(port, &(device, mac))| {
             captures.get(port)?.kernel_verdict([shared_link, device], mac, live.is_some())
         });
@@ -185,9 +184,9 @@ impl Simulator {
         request: &Question,
         is_syn: bool,
     ) -> Result<(IngressFrame, Option<KernelVerdict>), RequestError> {
-        if let Some((setup, networks)) = &self.host_setup {
+        if let Some(setup) = &self.host_setup {
             let host_kernel =
-                HostKernel { model: &self.model, setup, networks, is_live: self.live.is_some() };
+                HostKernel { model: &self.model, setup, is_live: self.live.is_some() };
             if let Some(input) = host_kernel.build_ingress_frame(request, is_syn)? {
                 return Ok(input);
             }

@@ -9,7 +9,7 @@ use super::iptables::Allow;
 use super::names::is_plain_name;
 use super::packet::Version;
 use super::report::Traffic;
-use crate::{Networks, Setup, Transit};
+use crate::{HostSetup, Transit};
 
 /// The traffic that other firewalls have to forward.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,15 +30,15 @@ impl Access {
         Self { device, ..Self::default() }
     }
 
-    pub(super) fn allow_rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
+    pub(super) fn allow_rules(&self, setup: &HostSetup, version: Version) -> Vec<Allow> {
         let is_v4 = version == Version::V4;
         let has_subnets = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
         let mut is_open_by_name =
             BTreeMap::from_iter(has_subnets.then(|| (self.device.clone(), false)));
         let mut rules = Vec::new();
-        for device in networks.devices.iter().filter(|device| is_plain_name(&device.name)) {
+        for device in setup.devices.iter().filter(|device| is_plain_name(&device.name)) {
             if has_subnets && device.is_on_link {
-                let tap_wildcard = || format!("{}+", networks.prefix);
+                let tap_wildcard = || format!("{}+", setup.prefix);
                 let name = if device.is_bridge { device.name.clone() } else { tap_wildcard() };
                 let mode = device.routing.mode(is_v4);
                 *is_open_by_name.entry(name).or_default() |=
@@ -56,15 +56,17 @@ impl Access {
         rules
     }
 
-    pub(crate) fn from_setup(setup: &Setup, networks: &Networks) -> Self {
-        let transits =
-            setup.transits.iter().filter(|transit| setup.forwards(transit.heddle.is_ipv4()));
+    pub(crate) fn from_setup(setup: &HostSetup) -> Self {
+        let transits = setup
+            .transits
+            .iter()
+            .filter(|transit| setup.needs_forwarding(transit.heddle.is_ipv4()));
         let subnets = transits.flat_map(|transit| source_subnets(setup, transit)).collect();
         let mut traffic = Vec::new();
         if setup.transits.iter().any(|transit| transit.has_egress) {
             traffic.extend([Traffic::Egress, Traffic::Replies]);
         }
-        let mut addresses = networks.forwards.iter().map(|forward| forward.publication.address);
+        let mut addresses = setup.forwards.iter().map(|forward| forward.publication.address);
         if addresses.any(|address| !address.is_some_and(|ip| ip.is_loopback())) {
             traffic.push(Traffic::Published);
         }
@@ -75,7 +77,7 @@ impl Access {
 
 /// The source subnets of packets that heddle passes to the kernel, for the IP version of `transit`. These are the routed subnets or, if
 /// there are none, heddle's own SNAT address.
-fn source_subnets(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
+fn source_subnets(setup: &HostSetup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());
     let prefixes: Vec<_> = subnets.map(|subnet| subnet.prefix).collect();

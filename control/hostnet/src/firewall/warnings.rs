@@ -8,7 +8,7 @@ use super::access::Access;
 use super::blocker::Outcome;
 use super::report::{Traffic, sample_packets};
 use super::ruleset::Ruleset;
-use crate::Networks;
+use crate::HostSetup;
 
 /// The log messages for the foreign firewall rules that currently block heddle's traffic.
 #[derive(Debug, Default)]
@@ -25,8 +25,8 @@ impl Warnings {
 
     /// Evaluates the rules and logs those that block. A result must occur twice in a row to be logged, because firewalls briefly block all
     /// traffic while they reload.
-    pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, networks: &Networks) {
-        let messages_by_rule = messages(ruleset, access, networks);
+    pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, setup: &HostSetup) {
+        let messages_by_rule = messages(ruleset, access, setup);
         if messages_by_rule == self.last_messages {
             for (rule, message) in &messages_by_rule {
                 if self.logged_messages.get(rule) != Some(message) {
@@ -54,12 +54,12 @@ struct BlockedTraffic {
 /// Maximum number of network devices for which the rules are evaluated; they serve as a sample of all devices.
 const MAX_SAMPLED_DEVICES: usize = 32;
 
-fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap<String, String> {
+fn messages(ruleset: &Ruleset, access: &Access, setup: &HostSetup) -> BTreeMap<String, String> {
     if ruleset.tables.is_empty() {
         return BTreeMap::new();
     }
     let sampled_devices =
-        networks.on_link().filter(|device| !device.is_internal).take(MAX_SAMPLED_DEVICES);
+        setup.on_link().filter(|device| !device.is_internal).take(MAX_SAMPLED_DEVICES);
     let mut devices: Vec<_> = sampled_devices
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
@@ -86,8 +86,8 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     }
     let mut messages: BTreeMap<_, _> =
         blocked_by_rule.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
-    if networks.on_link().next().is_some() {
-        let link_rules = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
+    if setup.on_link().next().is_some() {
+        let link_rules = ruleset.shared_link_rules(&access.device, &setup.prefix).into_iter();
         let link_warning = |advice: &str| {
             format!("and so misses the networks with a device of their own; {advice}")
         };

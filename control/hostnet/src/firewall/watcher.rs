@@ -18,7 +18,7 @@ use super::packet::Version;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
-use crate::Networks;
+use crate::HostSetup;
 
 /// A handle to the firewall thread, which starts on first use. Dropping the handle leaves the allow rules in place.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub struct Watcher {
 }
 
 /// The traffic to allow, and the devices of its networks.
-type Request = (Access, Networks);
+type Request = (Access, HostSetup);
 /// The names of Docker's bridges, passed from the firewall thread after it reads the rules; `None` once they have been taken.
 type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
@@ -43,15 +43,16 @@ impl Watcher {
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
     pub fn follow(&mut self, access: Option<Access>) {
-        self.set_desired(access.map(|access| (access, Networks::default())));
+        self.set_desired(access.map(|access| (access, HostSetup::default())));
     }
 
-    pub(crate) fn set_access(&mut self, access: Access, networks: &Networks) {
-        let without_forwards = Networks {
-            prefix: networks.prefix.clone(),
-            devices: networks.devices.clone(),
-            forwards: Vec::new(),
-            last_drop_is_policy: networks.last_drop_is_policy,
+    pub(crate) fn set_access(&mut self, access: Access, setup: &HostSetup) {
+        // A change of the other fields must not make the thread read the firewalls again.
+        let without_forwards = HostSetup {
+            prefix: setup.prefix.clone(),
+            devices: setup.devices.clone(),
+            last_drop_is_policy: setup.last_drop_is_policy,
+            ..HostSetup::default()
         };
         self.set_desired(Some((access, without_forwards)));
     }
@@ -141,12 +142,12 @@ fn replace_reconciler(
     state: Option<&Path>,
 ) -> Option<Reconciler> {
     match (old, desired) {
-        (Some(old), Some((new, networks))) if old.access.device == new.device => {
-            Some(Reconciler { networks, ..old.with_access(new) })
+        (Some(old), Some((new, setup))) if old.access.device == new.device => {
+            Some(Reconciler { setup, ..old.with_access(new) })
         }
         (old, new) => {
             old.inspect(|old| remove_rules(&old.access.device, state));
-            new.map(|(access, networks)| Reconciler { networks, ..Reconciler::new(access, state) })
+            new.map(|(access, setup)| Reconciler { setup, ..Reconciler::new(access, state) })
         }
     }
 }
@@ -155,7 +156,7 @@ fn replace_reconciler(
 #[derive(Default)]
 pub(super) struct Reconciler {
     access: Access,
-    networks: Networks,
+    setup: HostSetup,
     /// The names of Docker's bridges, refreshed whenever the rules change.
     docker_bridges: Option<Vec<String>>,
     state_dir: Option<PathBuf>,
@@ -205,21 +206,16 @@ impl Reconciler {
             }
         }
         if attempts.is_some() || !self.warnings.is_log_current() {
-            self.warnings.update(&self.ruleset, &self.access, &self.networks);
+            self.warnings.update(&self.ruleset, &self.access, &self.setup);
         }
     }
 
     /// Edits heddle's allow rules to match `access`. Returns whether any edit was attempted.
     fn edit_rules(&mut self) -> bool {
         let (device, desired_rules) =
-            (&self.access.device, |version| self.access.allow_rules(&self.networks, version));
+            (&self.access.device, |version| self.access.allow_rules(&self.setup, version));
         let edit_table = |table| {
-            Ok(iptables::reconcile(
-                table,
-                device,
-                self.networks.last_drop_is_policy,
-                desired_rules,
-            )?)
+            Ok(iptables::reconcile(table, device, self.setup.last_drop_is_policy, desired_rules)?)
         };
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit_table).collect();
         let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);

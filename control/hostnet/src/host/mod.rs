@@ -1,4 +1,4 @@
-//! Applies a [`Setup`] to the kernel, and restores it after other programs' changes.
+//! Applies a [`HostSetup`] to the kernel, and restores it after other programs' changes.
 
 mod conntrack;
 mod migration;
@@ -23,7 +23,7 @@ use crate::firewall::{Access, Watcher};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict, MainTable};
 use crate::ruleset::TableWithSets;
-use crate::{Forward, Networks, Setup, forwarding, link};
+use crate::{Forward, HostSetup, forwarding, link};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,8 +47,9 @@ pub struct Host {
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
     own_devices: BTreeSet<String>,
     /// The applied setup; `None` while heddle does not have the shared link's TAP open.
-    setup: Option<Setup>,
-    networks: Networks,
+    setup: Option<HostSetup>,
+    /// `setup` as the released getters return it, once one has been called.
+    pub(crate) released_parts: std::sync::OnceLock<(crate::Setup, crate::Networks)>,
     devices: Devices,
     /// The bridges that Docker has rules for.
     docker_bridges: Vec<String>,
@@ -96,13 +97,8 @@ impl Host {
     }
 
     /// The setup that is applied, if there is one.
-    pub fn setup(&self) -> Option<&Setup> {
+    pub fn applied(&self) -> Option<&HostSetup> {
         self.setup.as_ref()
-    }
-
-    /// The applied devices of the networks, and the targets of published ports.
-    pub fn networks(&self) -> &Networks {
-        &self.networks
     }
 
     /// Sets the names of the networks' devices, for the next [`Host::choose_routes`].
@@ -169,68 +165,56 @@ impl Host {
         std::mem::replace(&mut self.route_choice, choice).routed != self.route_choice.routed
     }
 
-    /// Applies a setup that has no per-network devices. heddle must own the setup's device.
-    pub fn apply(&mut self, setup: Setup) {
-        let networks = Networks::of(&setup);
-        self.apply_networks(setup, networks);
-    }
-
-    /// Applies a setup and its networks.
-    pub fn apply_networks(&mut self, setup: Setup, networks: Networks) {
-        if self.setup.as_ref() == Some(&setup) && self.networks == networks {
+    /// Applies a setup. heddle must own its devices.
+    pub fn configure(&mut self, setup: HostSetup) {
+        let difference = Difference::between(self.setup.as_ref(), &setup);
+        if difference == Difference::None {
             return;
         }
-        let is_same_link = self.setup.as_ref().is_some_and(|old| {
-            (&old.device, old.mac, &old.transits, &old.subnets, old.placeholders())
-                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.placeholders())
-                && (&old.bridged, old.firewall) == (&setup.bridged, setup.firewall)
-                && self.networks.devices == networks.devices
-        });
-        let only_ports_change = is_same_link
-            && self.setup.as_ref().is_some_and(|old| {
-                (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
-            });
-        let (old, new) = (&self.networks.forwards, &networks.forwards);
-        let is_tcp = |port: &&Forward| port.publication.protocol == TCP;
-        let only_adds_tcp = only_ports_change
-            && extra_forwards(new, old).is_some_and(|added| added.iter().all(is_tcp));
         // Skip the conntrack dump, which takes over 10 ms, if only TCP ports are added: they make no existing entry stale.
-        let needs_no_pass =
-            only_adds_tcp && !self.cleanup.for_rules.queued.rules && self.verify_kernel();
+        let needs_no_pass = difference == Difference::AddedTcpPorts
+            && !self.cleanup.for_rules.queued.rules
+            && self.verify_kernel();
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
             self.devices.invalidate();
         }
-        self.firewall_watcher.set_access(Access::from_setup(&setup, &networks), &networks);
-        self.setup = Some(setup);
+        self.firewall_watcher.set_access(Access::from_setup(&setup), &setup);
+        let old_forwards = self.replace_setup(Some(setup));
         self.record_targets();
-        self.replace_networks(networks);
+        self.install_rules(old_forwards);
         if needs_no_pass && self.cleanup.for_rules.queued.rules {
             self.cleanup.for_rules.queued.rules = !self.was_only_commit();
         }
-        if !is_same_link {
+        if difference == Difference::Links {
             self.configure_link();
         }
     }
 
     /// Removes the DNAT rules of the published ports that are not in `kept`. Call it while the routes to their targets still exist.
     pub fn withdraw(&mut self, kept: &[Forward]) {
-        let (Some(mut setup), mut networks) = (self.setup.clone(), self.networks.clone()) else {
-            return;
-        };
-        networks.forwards.retain(|old| kept.iter().any(|new| new.publication == old.publication));
-        setup.publications = networks.forwards.iter().map(|old| old.publication.clone()).collect();
-        self.apply_networks(setup, networks);
+        let Some(mut setup) = self.setup.clone() else { return };
+        setup.forwards.retain(|old| kept.iter().any(|new| new.publication == old.publication));
+        self.configure(setup);
     }
 
-    /// Installs the rules for `networks`, and deletes the conntrack entries of published ports that were removed or changed.
-    fn replace_networks(&mut self, networks: Networks) {
-        self.cleanup.rules.set(self.setup.clone().unwrap_or_default(), networks.clone());
-        let mut old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
+    /// Returns the published ports of the old setup.
+    fn replace_setup(&mut self, setup: Option<HostSetup>) -> Vec<Forward> {
+        self.released_parts.take();
+        std::mem::replace(&mut self.setup, setup).map(|old| old.forwards).unwrap_or_default()
+    }
+
+    /// Installs the setup's rules, and deletes the conntrack entries of published ports that were removed or changed.
+    fn install_rules(&mut self, mut old_forwards: Vec<Forward>) {
+        self.cleanup.rules.set(self.setup.clone().unwrap_or_default());
         let forward_key = |Forward { publication, .. }: &Forward| {
             (publication.protocol, *publication.ports.start(), publication.address)
         };
-        let new_forwards: BTreeMap<_, _> =
-            self.networks.forwards.iter().map(|port| (forward_key(port), port)).collect();
+        let new_forwards: BTreeMap<_, _> = self
+            .setup
+            .iter()
+            .flat_map(|setup| &setup.forwards)
+            .map(|port| (forward_key(port), port))
+            .collect();
         old_forwards.retain(|old| new_forwards.get(&forward_key(old)) != Some(&old));
         self.configure_kernel();
         self.cleanup.withdraw_forwards(old_forwards);
@@ -238,18 +222,17 @@ impl Host {
 
     /// Stops maintaining the host's configuration without removing it. Used while heddle lacks its device, which another instance may own.
     pub fn suspend(&mut self) {
-        (self.setup, self.networks) = Default::default();
+        self.replace_setup(None);
         self.tables.clear();
         self.firewall_watcher.suspend();
     }
 
     /// Removes the tables, and restores the sysctls unless another program needs forwarding.
     pub fn release(&mut self) {
-        self.setup = None;
+        let old_forwards = self.replace_setup(None);
         if !self.tables.is_empty() || !self.record.previous.is_empty() {
-            self.replace_networks(Networks::default());
+            self.install_rules(old_forwards);
         }
-        self.networks = Networks::default();
         self.configure_link();
         // While the table that restricts forwarding stays installed, keep watching for Docker's bridges, which it must exempt.
         self.firewall_watcher.follow(self.record.guarded.clone().map(Access::empty));
@@ -293,13 +276,11 @@ impl Host {
             self.next_check = Some(now + CHECK_INTERVAL);
         }
         let should_retry = is_due && !self.step_errors.is_empty();
-        let docker_bridges = self
-            .firewall_watcher
-            .take_docker_bridges()
-            .filter(|bridges| *bridges != self.docker_bridges);
-        let is_guard_outdated =
-            docker_bridges.map(|bridges| self.docker_bridges = bridges).is_some()
-                && self.record.guarded.is_some();
+        let mut is_guard_outdated = false;
+        if let Some(bridges) = self.firewall_watcher.take_docker_bridges() {
+            is_guard_outdated = bridges != self.docker_bridges && self.record.guarded.is_some();
+            self.docker_bridges = bridges;
+        }
         if is_guard_outdated
             || self.setup.is_some() && is_due && (!self.verify_kernel() || should_retry)
         {
@@ -343,7 +324,8 @@ impl Host {
     /// Configures the per-network devices and then the shared link, so that an address that moves between them is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
-        let result = self.devices.configure(&self.networks.devices, has_rules);
+        let devices = self.setup.as_ref().map_or(&[][..], |setup| &setup.devices);
+        let result = self.devices.configure(devices, has_rules);
         self.log_result("configure the networks' devices", result);
         let Some(setup) = &self.setup else { return };
         let [v4_routes, v6_routes] = &mut self.link_routes;
@@ -381,6 +363,34 @@ impl Host {
             }
         }
         result.ok()
+    }
+}
+
+/// How much work a new setup needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Difference {
+    None,
+    AddedTcpPorts,
+    Rules,
+    /// Devices, addresses or routes, and perhaps rules.
+    Links,
+}
+
+impl Difference {
+    fn between(old: Option<&HostSetup>, new: &HostSetup) -> Self {
+        let Some(old) = old.filter(|old| old.has_same_links(new)) else { return Self::Links };
+        if old == new {
+            return Self::None;
+        }
+        if old.redirected != new.redirected || old.exempt != new.exempt {
+            return Self::Rules;
+        }
+        match extra_forwards(&new.forwards, &old.forwards) {
+            Some(added) if added.iter().all(|port| port.publication.protocol == TCP) => {
+                Self::AddedTcpPorts
+            }
+            _ => Self::Rules,
+        }
     }
 }
 

@@ -78,14 +78,20 @@ impl Host {
             self.save_state().inspect_err(|_| self.record = old_record.clone())?;
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
-        let nat = setup.map(|setup| ruleset::nat_table(setup, &self.networks));
+        let nat = setup.map(ruleset::nat_table);
+        let no_setup = crate::HostSetup::default();
         let guard_table = |device: &String| {
-            ruleset::guard_table(device, &forwarded_versions, &self.networks, &self.docker_bridges)
+            ruleset::guard_table(
+                device,
+                &forwarded_versions,
+                self.setup.as_ref().unwrap_or(&no_setup),
+                &self.docker_bridges,
+            )
         };
         let guard_table = self.record.guarded.as_ref().map(guard_table);
         let mut tables: Vec<_> = guard_table.into_iter().chain(nat).collect();
         if let Some((setup, first)) = setup.zip(tables.first_mut()) {
-            first.add_network_filter(setup, &self.networks);
+            first.add_network_filter(setup);
         }
         self.install_tables(tables)?;
         for is_v4 in versions_to_enable {
@@ -98,7 +104,7 @@ impl Host {
     fn needs_forwarding(&self, is_v4: bool) -> bool {
         self.setup
             .as_ref()
-            .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
+            .is_some_and(|setup| setup.firewall != Firewall::Off && setup.needs_forwarding(is_v4))
     }
 
     fn has_enabled_forwarding(&self, is_v4: bool) -> bool {

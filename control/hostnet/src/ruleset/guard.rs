@@ -6,7 +6,7 @@ use netdev::netlink::nftables::{
 };
 
 use super::{ESTABLISHED, FILTER_PRIO, TableWithSets};
-use crate::Networks;
+use crate::HostSetup;
 
 pub(crate) fn guard_name(device: &str) -> String {
     format!("{}-guard", nft_identifier(device))
@@ -22,14 +22,14 @@ pub(crate) fn guard_name(device: &str) -> String {
 pub(crate) fn guard_table(
     device: &str,
     versions: &[bool],
-    networks: &Networks,
+    setup: &HostSetup,
     docker_bridges: &[String],
 ) -> TableWithSets {
     const VIRTUAL_KINDS: [&str; 2] = ["bridge", "tun"];
-    let own_devices = networks.on_link().map(|device| device.name.as_str()).chain([device]);
+    let own_devices = setup.on_link().map(|device| device.name.as_str()).chain([device]);
     let devices = own_devices.map(str::to_owned).chain(docker_bridges.iter().cloned()).collect();
     let bridges =
-        networks.devices.iter().filter(|device| device.is_bridge).map(|device| device.name.clone());
+        setup.devices.iter().filter(|device| device.is_bridge).map(|device| device.name.clone());
     let sets = vec![
         ("allowed".to_owned(), Set::Devices(devices)),
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),

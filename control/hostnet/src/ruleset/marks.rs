@@ -7,7 +7,7 @@ use netdev::netlink::nftables::{
 };
 
 use super::{DEVICE_SET, Sets, device_names, to_prefix};
-use crate::{NetworkDevice, Networks, Setup};
+use crate::{HostSetup, NetworkDevice};
 
 /// The bit of the packet mark that selects the routes into these subnets. The default marks of Docker, Kubernetes, Calico, Cilium,
 /// Tailscale and wg-quick do not have it.
@@ -27,11 +27,11 @@ pub(super) struct MarkedGateways {
 }
 
 impl MarkedGateways {
-    pub(super) fn of(networks: &Networks, sets: &mut Sets) -> Option<Self> {
-        let gateways = networks.marked_gateways().map(|gateway| to_prefix(gateway.addr().into()));
+    pub(super) fn of(setup: &HostSetup, sets: &mut Sets) -> Option<Self> {
+        let gateways = setup.marked_gateways().map(|gateway| to_prefix(gateway.addr().into()));
         let gateways: Vec<_> = gateways.collect();
         (!gateways.is_empty()).then(|| Self {
-            devices: sets.add("marked", Set::Devices(device_names(networks, is_policy_routed))),
+            devices: sets.add("marked", Set::Devices(device_names(setup, is_policy_routed))),
             addresses: sets.add("gateways", Set::Prefixes(true, gateways)),
         })
     }
@@ -42,8 +42,8 @@ impl MarkedGateways {
 }
 
 /// The chains that mark the packets of these connections.
-pub(super) fn chains(networks: &Networks, sets: &mut Sets) -> Vec<Chain> {
-    let devices = device_names(networks, is_policy_routed);
+pub(super) fn chains(setup: &HostSetup, sets: &mut Sets) -> Vec<Chain> {
+    let devices = device_names(setup, is_policy_routed);
     if devices.is_empty() {
         return Vec::new();
     }
@@ -73,9 +73,9 @@ pub(super) fn mark_dnat(dnat: Rule) -> Rule {
 
 /// Delivers endpoints' packets for their gateway to the host, which does not have that address. From an internal network only ICMP is
 /// delivered, since the host's proxy for published ports leads to other networks.
-pub(super) fn gateway_dnat(networks: &Networks) -> Vec<Rule> {
+pub(super) fn gateway_dnat(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for device in networks.on_link() {
+    for device in setup.on_link() {
         let Some(host) = device.policy_routed else { continue };
         for gateway in device.marked_gateways() {
             let to_gateway = Match::Destination(to_prefix(gateway.addr().into()));
@@ -89,12 +89,12 @@ pub(super) fn gateway_dnat(networks: &Networks) -> Vec<Rule> {
 
 /// Translates clients of published ports to the gateway's address: those on this host, and external ones with an address in one of these
 /// subnets, which a backend would look for on its own link.
-pub(super) fn client_snat(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
-    let Some(subnets) = sets.add_subnets("marked", networks, true, is_policy_routed) else {
+pub(super) fn client_snat(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
+    let Some(subnets) = sets.add_subnets("marked", setup, true, is_policy_routed) else {
         return Vec::new();
     };
     let mut rules = Vec::new();
-    for gateway in networks.marked_gateways() {
+    for gateway in setup.marked_gateways() {
         let snat = |client: Option<Match>| {
             let conditions = [Match::Destination(to_prefix(gateway.trunc()))].into_iter();
             Rule::new(conditions.chain(client), Action::Snat(gateway.addr()))
@@ -117,8 +117,8 @@ pub(super) fn client_snat(setup: &Setup, networks: &Networks, sets: &mut Sets) -
 }
 
 /// Drops marked packets that would leave the host, as they do while another program's policy rule precedes heddle's.
-pub(super) fn drop_misrouted(networks: &Networks, sets: &mut Sets) -> Option<Rule> {
-    let subnets = sets.add_subnets("marked", networks, true, is_policy_routed)?;
+pub(super) fn drop_misrouted(setup: &HostSetup, sets: &mut Sets) -> Option<Rule> {
+    let subnets = sets.add_subnets("marked", setup, true, is_policy_routed)?;
     let rule = Rule::new([], Action::Drop).if_marked(Mark::Packet, ROUTE_MARK);
     Some(rule.if_in(Key::Destination(true), &subnets).unless_in(Key::Output, DEVICE_SET))
 }

@@ -1,4 +1,4 @@
-//! heddle's two nftables tables, as pure functions of the [`Setup`] and its [`Networks`]. `docs/egress-nat.md` explains
+//! heddle's two nftables tables, as pure functions of the [`HostSetup`]. `docs/egress-nat.md` explains
 //! them to administrators.
 
 mod guard;
@@ -16,7 +16,7 @@ use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Mark, Match, Rule, Set, Table, state, status,
 };
 
-use crate::{Forward, NetworkDevice, Networks, Setup};
+use crate::{Forward, HostSetup, NetworkDevice};
 pub(crate) use guard::{guard_name, guard_table};
 pub(crate) use marks::ROUTE_MARK;
 use published::PublishedRules;
@@ -29,7 +29,7 @@ const FILTER_PRIO: i32 = 0;
 const SNAT_PRIO: i32 = 110;
 
 /// The name of the nftables set that holds the per-network devices through which the host reaches endpoints.
-const DEVICE_SET: &str = "networks";
+const DEVICE_SET: &str = "setup";
 
 const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 const LOOPBACK_V6: Prefix = (IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
@@ -73,50 +73,48 @@ impl Sets {
     fn add_subnets(
         &mut self,
         purpose: &str,
-        networks: &Networks,
+        setup: &HostSetup,
         is_v4: bool,
         filter: impl Fn(&NetworkDevice) -> bool,
     ) -> Option<String> {
-        let devices = networks.on_link().filter(|device| filter(device));
+        let devices = setup.on_link().filter(|device| filter(device));
         let subnets: Vec<_> =
             devices.flat_map(|device| device.subnets(is_v4)).map(to_prefix).collect();
         (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
     }
 
     /// Adds one set per IP version with the subnets that need SNAT, omitting empty sets. Returns `(is_v4, set name)` pairs.
-    fn add_snat_subnets(&mut self, networks: &Networks) -> Vec<(bool, String)> {
+    fn add_snat_subnets(&mut self, setup: &HostSetup) -> Vec<(bool, String)> {
         let add_snat_set = |is_v4| {
             let has_snat = |device: &NetworkDevice| device.routing.translates(is_v4);
-            self.add_subnets("masqueraded", networks, is_v4, has_snat).map(|set| (is_v4, set))
+            self.add_subnets("masqueraded", setup, is_v4, has_snat).map(|set| (is_v4, set))
         };
         [true, false].into_iter().filter_map(add_snat_set).collect()
     }
 }
 
-pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
-    let mut sets =
-        Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true)))]);
+pub(crate) fn nat_table(setup: &HostSetup) -> TableWithSets {
+    let mut sets = Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(device_names(setup, |_| true)))]);
     let PublishedRules { mut prerouting, output, mut input, mut postrouting } =
-        PublishedRules::of(setup, networks, &mut sets);
-    prerouting.extend(marks::gateway_dnat(networks));
-    let snat_sets = sets.add_snat_subnets(networks);
+        PublishedRules::of(setup, &mut sets);
+    prerouting.extend(marks::gateway_dnat(setup));
+    let snat_sets = sets.add_snat_subnets(setup);
     // Accept connections from external hosts into a network early, since no later rule translates them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
     let accept_inbound = rule.unless(Match::FromLocal);
     // Put the rules for the most frequent connections first.
-    postrouting
-        .splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, networks, &snat_sets)));
-    postrouting.splice(..0, marks::client_snat(setup, networks, &mut sets));
-    postrouting.splice(..0, published::identified_client_rules(networks));
+    postrouting.splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, &snat_sets)));
+    postrouting.splice(..0, marks::client_snat(setup, &mut sets));
+    postrouting.splice(..0, published::identified_client_rules(setup));
     postrouting.extend(shared_link_snat(setup));
-    postrouting.extend(unfiltered_snat(networks));
+    postrouting.extend(unfiltered_snat(setup));
     // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
     let loopback = loopback.map(|condition| {
         Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
     });
-    input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
+    input.splice(..0, loopback.into_iter().filter(|_| setup.on_link().next().is_some()));
     let new_chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let mut chains = vec![
         new_chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT_PRIO, postrouting),
@@ -124,7 +122,7 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
         new_chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
         new_chain("input", ChainKind::Filter, Hook::Input, FILTER_PRIO, input),
     ];
-    chains.extend(marks::chains(networks, &mut sets));
+    chains.extend(marks::chains(setup, &mut sets));
     chains.retain(|chain| !chain.rules.is_empty());
     let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
     TableWithSets { table, sets: sets.0 }
@@ -133,12 +131,12 @@ pub(crate) fn nat_table(setup: &Setup, networks: &Networks) -> TableWithSets {
 impl TableWithSets {
     /// Prepends the rules that filter traffic into the networks to this table's forward chain. They share that chain with the guard table's
     /// rules, because each additional base chain slows a short connection by about 1 %.
-    pub(crate) fn add_network_filter(&mut self, setup: &Setup, networks: &Networks) {
+    pub(crate) fn add_network_filter(&mut self, setup: &HostSetup) {
         let mut sets = Sets(std::mem::take(&mut self.sets));
         if !sets.0.iter().any(|(name, _)| name == DEVICE_SET) {
-            sets.0.push((DEVICE_SET.to_owned(), Set::Devices(device_names(networks, |_| true))));
+            sets.0.push((DEVICE_SET.to_owned(), Set::Devices(device_names(setup, |_| true))));
         }
-        let mut rules = forward_rules(setup, networks, &mut sets);
+        let mut rules = forward_rules(setup, &mut sets);
         let chains = &mut self.table.chains;
         for chain in chains.extract_if(.., |chain| chain.hook == Hook::Forward) {
             rules.extend(chain.rules);
@@ -151,15 +149,15 @@ impl TableWithSets {
 
 /// The forward chain's rules: only replies and DNATed connections may enter a network, unless its gateway mode allows more. Everything that
 /// they accept would also pass the guard table, which restricts forwarding.
-fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
     // Accept hairpin traffic, whose input and output device are the same: routes via an endpoint, and bridged frames with `br_netfilter`.
-    let hairpin_set = device_names(networks, |device| device.is_bridge || !device.is_isolated);
+    let hairpin_set = device_names(setup, |device| device.is_bridge || !device.is_isolated);
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
     let internal_set =
-        sets.add("internal", Set::Devices(device_names(networks, |device| device.is_internal)));
-    let mut rules = Vec::from_iter(marks::drop_misrouted(networks, sets));
+        sets.add("internal", Set::Devices(device_names(setup, |device| device.is_internal)));
+    let mut rules = Vec::from_iter(marks::drop_misrouted(setup, sets));
     rules.extend([
         Rule::new([ESTABLISHED], Action::Accept),
         accept().if_in(Key::InputAndOutput, &hairpin_set),
@@ -177,7 +175,7 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
     let drop_invalid = |(is_v4, set): &(bool, String)| {
         Rule::new([invalid_state()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
-    rules.extend(sets.add_snat_subnets(networks).iter().map(drop_invalid));
+    rules.extend(sets.add_snat_subnets(setup).iter().map(drop_invalid));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let open_modes = [
             (GatewayMode::NatUnprotected, None),
@@ -185,18 +183,16 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
             (GatewayMode::Routed, Some(Match::Protocol(icmp))),
         ];
         for (mode, condition) in open_modes {
-            let open_set = sets
-                .add_subnets("open", networks, is_v4, |device| device.routing.mode(is_v4) == mode);
+            let open_set =
+                sets.add_subnets("open", setup, is_v4, |device| device.routing.mode(is_v4) == mode);
             rules.extend(open_set.map(|set| {
                 let rule = Rule::new(condition, Action::Accept).if_in(Key::Output, DEVICE_SET);
                 rule.if_in(Key::Destination(is_v4), &set)
             }));
         }
     }
-    rules.extend(
-        networks.forwards.iter().flat_map(|forward| direct_access_rules(networks, forward)),
-    );
-    for device in networks.on_link().filter(|device| !device.is_internal) {
+    rules.extend(setup.forwards.iter().flat_map(|forward| direct_access_rules(setup, forward)));
+    for device in setup.on_link().filter(|device| !device.is_internal) {
         let Some((value, mask)) = device.routing.accept_mark() else { continue };
         rules.push(Rule::new([Match::Output(device.name.clone())], Action::Accept).if_mark_is(
             Mark::Packet,
@@ -209,7 +205,7 @@ fn forward_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rul
 }
 
 /// Accepts connections to a published port's targets at their own addresses: in a routed network, and with direct routing.
-fn direct_access_rules(networks: &Networks, forward: &Forward) -> Vec<Rule> {
+fn direct_access_rules(setup: &HostSetup, forward: &Forward) -> Vec<Rule> {
     let publication = &forward.publication;
     let port_span = publication.ports.end() - publication.ports.start();
     let accept = |to: SocketAddr, input: Option<&str>| {
@@ -227,7 +223,7 @@ fn direct_access_rules(networks: &Networks, forward: &Forward) -> Vec<Rule> {
         return rules;
     }
     for to in forward.dnat_sockets() {
-        let Some(device) = networks.device_of(to.ip()) else { continue };
+        let Some(device) = setup.device_of(to.ip()) else { continue };
         rules.extend(device.routing.direct_inputs().map(|input| accept(to, input)));
     }
     rules
@@ -235,7 +231,7 @@ fn direct_access_rules(networks: &Networks, forward: &Forward) -> Vec<Rule> {
 
 /// The SNAT rules for packets that the host sends to heddle's shared link, and the rules that keep
 /// the host's own connections off the source ports of heddle's health checks.
-fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
+fn shared_link_snat(setup: &HostSetup) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
     for transit in &setup.transits {
@@ -271,10 +267,10 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
 }
 
 /// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with SNAT.
-fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> Vec<Rule> {
+fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
-    for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
+    for (device, is_v4) in setup.on_link().flat_map(|device| [(device, true), (device, false)]) {
         let Some(to) = device.routing.snat(is_v4).filter(|_| device.routing.translates(is_v4))
         else {
             continue;
@@ -310,9 +306,9 @@ fn egress_rules(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]
 }
 
 /// An unfiltered network with NAT masquerades to other networks too, as CNI's `ipMasq` does. They may have no route back.
-fn unfiltered_snat(networks: &Networks) -> Vec<Rule> {
+fn unfiltered_snat(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
+    for (device, is_v4) in setup.on_link().flat_map(|device| [(device, true), (device, false)]) {
         if device.routing.mode(is_v4) != GatewayMode::Unfiltered
             || !device.routing.translates(is_v4)
         {
@@ -327,8 +323,8 @@ fn unfiltered_snat(networks: &Networks) -> Vec<Rule> {
     rules
 }
 
-fn device_names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
-    networks.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
+fn device_names(setup: &HostSetup, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
+    setup.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }
 
 /// The port ranges that masquerading may use: the gaps between the `bypassed` ports, which XDP redirects. Empty if there are no
@@ -357,7 +353,7 @@ fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusiv
 }
 
 /// Returns two functions that build matches on the shared link: one for the input device, one for the output device.
-fn shared_link_matches(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
+fn shared_link_matches(setup: &HostSetup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }
 

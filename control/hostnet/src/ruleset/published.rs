@@ -11,7 +11,7 @@ use super::marks::MarkedGateways;
 use super::{
     DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, marks, to_prefix,
 };
-use crate::{Forward, Networks, Setup};
+use crate::{Forward, HostSetup};
 
 /// A published port range longer than this gets its own DNAT rule instead of one map element per port, if DNAT keeps its port numbers.
 const MAX_MAPPED_RANGE: usize = 128;
@@ -53,22 +53,21 @@ enum Clients {
 }
 
 impl PublishedRules {
-    pub(super) fn of(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Self {
-        let mut rules =
-            Self { input: internal_client_rules(setup, networks, sets), ..Self::default() };
-        let groups = group_ports(networks);
+    pub(super) fn of(setup: &HostSetup, sets: &mut Sets) -> Self {
+        let mut rules = Self { input: internal_client_rules(setup, sets), ..Self::default() };
+        let groups = group_ports(setup);
         if groups.is_empty() && setup.redirected.is_empty() {
             return rules;
         }
         let exemptions: Vec<_> = exemption_rules(setup).collect();
-        let bridge_rules = hairpin_rules(networks, sets);
+        let bridge_rules = hairpin_rules(setup, sets);
         // Skip DNAT for loopback destinations and link-local sources, which cannot be forwarded. The kernel's own check against external
         // packets for 127.0.0.1 runs only after DNAT, so it would not catch them.
         let skip_dnat = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
         };
-        let shared_rules = [&exemptions[..], &redirect_rules(setup, networks)].concat();
+        let shared_rules = [&exemptions[..], &redirect_rules(setup)].concat();
         rules.prerouting = [&shared_rules[..], &bridge_rules, &skip_dnat(LOOPBACK_V4)].concat();
         rules.output = [&shared_rules[..], &skip_dnat(LOOPBACK_V6)].concat();
         if groups.keys().any(|key| key.protocol == UDP) {
@@ -76,13 +75,12 @@ impl PublishedRules {
             rules.input.extend([&exemptions[..], &bridge_rules, &skip_dnat(LOOPBACK_V6)].concat());
         }
         let target_sets = [true, false].map(|is_v4| {
-            let sockets =
-                networks.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to);
+            let sockets = setup.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to);
             let prefixes =
                 sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| to_prefix(to.ip().into()));
             sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
         });
-        let gateways = MarkedGateways::of(networks, sets);
+        let gateways = MarkedGateways::of(setup, sets);
         for (key, group) in groups {
             let targets = &target_sets[usize::from(!key.is_v4)];
             rules.add(setup, sets, key, group, targets, gateways.as_ref());
@@ -92,7 +90,7 @@ impl PublishedRules {
 
     fn add(
         &mut self,
-        setup: &Setup,
+        setup: &HostSetup,
         sets: &mut Sets,
         key: GroupKey,
         group: Group,
@@ -154,12 +152,10 @@ impl PublishedRules {
 
 /// Lets a network's endpoints keep their addresses at its published ports, where access rules need them. The pipeline returns the replies
 /// to the kernel. No other client may then arrive with an address of the network.
-pub(super) fn identified_client_rules(networks: &Networks) -> Vec<Rule> {
+pub(super) fn identified_client_rules(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for device in networks.on_link().filter(|device| device.identifies_clients && !device.is_bridge)
-    {
-        let targets =
-            networks.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to.ip());
+    for device in setup.on_link().filter(|device| device.identifies_clients && !device.is_bridge) {
+        let targets = setup.forwards.iter().flat_map(Forward::dnat_choices).map(|(_, to)| to.ip());
         let input = || Match::Input(device.name.clone());
         for target in BTreeSet::from_iter(targets.filter(|target| device.contains(*target))) {
             let target = to_prefix(target.into());
@@ -178,10 +174,10 @@ pub(super) fn identified_client_rules(networks: &Networks) -> Vec<Rule> {
     rules
 }
 
-fn group_ports(networks: &Networks) -> BTreeMap<GroupKey, Group> {
+fn group_ports(setup: &HostSetup) -> BTreeMap<GroupKey, Group> {
     let mut groups = BTreeMap::<_, Group>::new();
-    let marked_subnets: Vec<_> = networks.marked_gateways().collect();
-    for forward @ Forward { publication, .. } in &networks.forwards {
+    let marked_subnets: Vec<_> = setup.marked_gateways().collect();
+    for forward @ Forward { publication, .. } in &setup.forwards {
         let address = publication.address.filter(|address| !address.is_unspecified());
         for (limit, socket) in forward.dnat_choices() {
             let clients = limit.map_or(Clients::All, Clients::Below);
@@ -211,9 +207,9 @@ fn group_ports(networks: &Networks) -> BTreeMap<GroupKey, Group> {
 }
 
 /// Blocks internal networks' access to the proxy, which would connect them to other networks.
-fn internal_client_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn internal_client_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
-    let devices = networks.on_link().filter(|device| device.is_internal);
+    let devices = setup.on_link().filter(|device| device.is_internal);
     let device_subnets =
         devices.flat_map(|device| &device.addresses).map(|net| (net.trunc(), net.addr()));
     let mut rules = Vec::new();
@@ -221,13 +217,12 @@ fn internal_client_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) ->
         subnets.map(|subnet| (subnet.prefix, subnet.gateway)).chain(device_subnets)
     {
         for protocol in [TCP, UDP] {
-            let is_bridged = networks.device_of(gateway).is_some_and(|device| device.is_bridge);
+            let is_bridged = setup.device_of(gateway).is_some_and(|device| device.is_bridge);
             let is_proxied = |forward @ Forward { publication, .. }: &&Forward| {
                 publication.overlaps(protocol, (gateway, *publication.ports.start()).into())
                     && (is_bridged || !forward.has_dnat(gateway.is_ipv4()))
             };
-            if let Some(to) = sets.add_ports("proxied", networks.forwards.iter().filter(is_proxied))
-            {
+            if let Some(to) = sets.add_ports("proxied", setup.forwards.iter().filter(is_proxied)) {
                 let conditions = [Match::Source(to_prefix(subnet)), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Drop).unless(ESTABLISHED));
             }
@@ -238,16 +233,15 @@ fn internal_client_rules(setup: &Setup, networks: &Networks, sets: &mut Sets) ->
 
 /// Skips DNAT for clients and targets on the same Linux bridge, which the proxy serves. With `br_netfilter`, the bridge
 /// would have to send the translated frame to the port that it came from.
-fn hairpin_rules(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn hairpin_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for bridge in networks.on_link().filter(|device| device.is_bridge) {
+    for bridge in setup.on_link().filter(|device| device.is_bridge) {
         for protocol in [TCP, UDP] {
             let is_hairpin = |forward: &&Forward| {
                 forward.publication.protocol == protocol
                     && forward.sockets.iter().any(|to| bridge.contains(to.ip()))
             };
-            if let Some(to) = sets.add_ports("bridged", networks.forwards.iter().filter(is_hairpin))
-            {
+            if let Some(to) = sets.add_ports("bridged", setup.forwards.iter().filter(is_hairpin)) {
                 let conditions = [Match::Input(bridge.name.clone()), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Accept));
             }
@@ -257,7 +251,7 @@ fn hairpin_rules(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
 }
 
 /// Skips DNAT for local programs that listen on a published port.
-fn exemption_rules(setup: &Setup) -> impl Iterator<Item = Rule> {
+fn exemption_rules(setup: &HostSetup) -> impl Iterator<Item = Rule> {
     setup.exempt.iter().map(|(protocol, socket)| {
         let address = match socket.ip() {
             IpAddr::V6(any) if any.is_unspecified() => None,
@@ -270,15 +264,15 @@ fn exemption_rules(setup: &Setup) -> impl Iterator<Item = Rule> {
 }
 
 /// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
-fn redirect_rules(setup: &Setup, networks: &Networks) -> Vec<Rule> {
+fn redirect_rules(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
     let redirected =
-        networks.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
+        setup.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
     for forward @ Forward { publication, .. } in redirected {
         let (port, last) = publication.ports.clone().into_inner();
         let serves_family =
             |is_v4: &bool| publication.address.is_none_or(|ip| ip.is_ipv4() == *is_v4);
-        let bridge = forward.sockets.iter().find_map(|to| networks.device_of(to.ip()));
+        let bridge = forward.sockets.iter().find_map(|to| setup.device_of(to.ip()));
         let bridge = bridge
             .filter(|device| device.is_bridge)
             .map(|device| Match::Input(device.name.clone()));

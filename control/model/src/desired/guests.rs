@@ -75,7 +75,9 @@ impl Desired {
 
     fn observed_peer(&self, remote: &Remote) -> Option<String> {
         let Location::Peer(peer) = self.observed_location(remote)? else { return None };
-        let is_allowed = self.routings.get(&remote.network)?.peers().contains(&peer);
+        let (_, definition) =
+            self.networks.iter().find(|(_, other)| other.network.name == remote.network)?;
+        let is_allowed = definition.routing.peers().contains(&peer);
         let exists = self.peers.iter().any(|(_, known)| known.name == peer);
         (is_allowed && exists).then_some(peer)
     }

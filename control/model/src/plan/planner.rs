@@ -82,12 +82,17 @@ impl<'a> Planner<'a> {
         let services = desired.services().filter(|service| service.is_published());
         let publishing_networks: HashSet<&str> =
             services.map(|service| &*service.network).collect();
-        for (origin, spec) in &desired.networks {
-            self.plan_network(desired, *origin, spec, publishing_networks.contains(&*spec.name));
-        }
-        self.next.model.routings = Arc::new(desired.routings.clone());
-        for network in desired.networks() {
-            if let Some(policy) = self.next.model.routing(&network.name).policy(network) {
+        for (origin, config::NetworkDefinition { network, routing, .. }) in &desired.networks {
+            self.plan_network(
+                desired,
+                *origin,
+                network,
+                publishing_networks.contains(&*network.name),
+            );
+            if *routing != config::Routing::DEFAULT {
+                self.next.model.routings.insert(network.name.clone(), routing.clone());
+            }
+            if let Some(policy) = routing.policy(network) {
                 self.next.model.access_index.networks.insert(network.name.clone(), policy);
             }
         }

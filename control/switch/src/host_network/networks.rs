@@ -5,20 +5,20 @@ use std::net::{IpAddr, SocketAddr};
 use config::service::Listener;
 use config::{GatewayMode, Outside};
 use hostnet::firewall::MappedPort;
-use hostnet::{Forward, NetworkDevice, Networks, Publication};
+use hostnet::{Forward, NetworkDevice, Publication};
 use model::{BackendEligibility, Model, Network, Service};
 
 use crate::compile::{address_slot, dnat_target};
 use crate::host_routes::HostRoutes;
 use crate::shared_ports::SharedPorts;
 
-/// Derives the per-network host devices and the DNAT targets of published ports. Networks whose TAP fails `is_served` get no device.
-pub(super) fn from_model(
+/// The networks' devices on the host. Networks whose TAP fails `is_served` get no device.
+pub(super) fn devices(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
     is_served: impl Fn(&model::Endpoint) -> bool,
-) -> Networks {
+) -> Vec<NetworkDevice> {
     let device_of = |network: &Network| {
         let (spec, name) = (&network.spec, &*network.spec.name);
         model.host_port(name).filter(|port| is_served(port))?;
@@ -33,11 +33,7 @@ pub(super) fn from_model(
         device.identifies_clients = model.identifies_clients(network.id);
         Some(device)
     };
-    let mut networks = Networks::default();
-    networks.prefix = settings.device_prefix();
-    networks.devices = model.networks.values().filter_map(|network| device_of(network)).collect();
-    networks.forwards = port_forwards(model, routes);
-    networks
+    model.networks.values().filter_map(|network| device_of(network)).collect()
 }
 
 pub(super) fn device_name(settings: &Outside, network: &config::Network) -> String {

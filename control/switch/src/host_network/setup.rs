@@ -2,7 +2,7 @@
 
 use config::{Device, GatewayMode, OUTSIDE, Outside};
 use hostnet::routes::Candidate;
-use hostnet::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};
+use hostnet::{BridgedSubnet, Forward, HostSetup, RoutedSubnet, Transit};
 use ipnet::IpNet;
 use model::Model;
 
@@ -14,8 +14,8 @@ pub(super) fn from_model(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
-    publications: Vec<Publication>,
-) -> Option<Setup> {
+    forwards: Vec<Forward>,
+) -> Option<HostSetup> {
     let (link, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
     let Device::Tap { name, .. } = &port.spec.device else { return None };
     let to_subnet = |(prefix, network): (&IpNet, &String)| {
@@ -35,7 +35,7 @@ pub(super) fn from_model(
         let has_egress = model.leads_out()
             && networks.any(|network| Outside::serves(network) && has_gateway(network));
         let dnat_ips =
-            publications.iter().flat_map(|publication| publication.targets.iter().copied());
+            forwards.iter().flat_map(|forward| forward.publication.targets.iter().copied());
         let mut reachable_ips = subnets.iter().map(|subnet| subnet.gateway).chain(dnat_ips);
         let mut underlay = model.underlay.iter().flat_map(|underlay| underlay.addresses());
         let address =
@@ -45,20 +45,19 @@ pub(super) fn from_model(
         let transit = Transit { host: *host, heddle: heddle_ip, client, has_egress };
         (has_egress || reachable_ips.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
     };
-    Some(Setup {
-        device: name.clone(),
-        mac: port.mac,
-        heddle_mac: link.gateway_mac,
-        transits: port.addresses.iter().filter_map(to_transit).collect(),
-        subnets,
-        bridged: link_routes()
-            .filter_map(|(prefix, name)| bridged_subnet(model, *prefix, name))
-            .collect(),
-        publications,
-        firewall: settings.firewall,
-        forward_other: settings.forward_other,
-        ..Setup::default()
-    })
+    let mut setup = HostSetup::default();
+    setup.device = name.clone();
+    setup.prefix = settings.device_prefix();
+    setup.mac = port.mac;
+    setup.heddle_mac = link.gateway_mac;
+    setup.transits = port.addresses.iter().filter_map(to_transit).collect();
+    setup.subnets = subnets;
+    setup.bridged =
+        link_routes().filter_map(|(prefix, name)| bridged_subnet(model, *prefix, name)).collect();
+    setup.forwards = forwards;
+    setup.firewall = settings.firewall;
+    setup.forward_other = settings.forward_other;
+    Some(setup)
 }
 
 fn bridged_subnet(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet> {

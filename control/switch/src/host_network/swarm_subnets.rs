@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use config::{Firewall, GatewayMode, OUTSIDE, Routing};
-use hostnet::{Forward, Networks};
+use hostnet::{Forward, HostSetup};
 use ipnet::IpNet;
 use model::Model;
 
@@ -29,10 +29,10 @@ impl HostNetwork {
             && self.has_route(network, prefix)
     }
 
-    pub(super) fn set_policy_routing(&self, model: &Model, networks: &mut Networks) {
+    pub(super) fn set_policy_routing(&self, model: &Model, setup: &mut HostSetup) {
         let link_ips = model.endpoints.get(OUTSIDE).into_iter().flat_map(|port| &port.addresses);
         let host_ip = link_ips.map(IpNet::addr).find(IpAddr::is_ipv4);
-        for device in &mut networks.devices {
+        for device in &mut setup.devices {
             let has_ipv4 = device.addresses.iter().any(|address| address.addr().is_ipv4());
             if device.is_on_link && has_ipv4 && self.uses_marks(&device.routing) {
                 device.policy_routed = host_ip;

@@ -33,12 +33,35 @@ const TIME_ORIGIN_WORD: usize = 4;
 /// The NAT and ACL conntrack tables.
 pub(crate) struct ConntrackTables {
     tables: [Table; 2],
-    /// The directories in which tables are pinned: the first for tmpfs files, the second for BPF arrays.
-    directories: [Directory; 2],
+    directories: Directories,
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     pub(super) time_origin: Duration,
     /// For each table, whether a cold start found none of a previous process.
     pub(super) are_lost: [bool; 2],
+}
+
+/// Where tables are pinned.
+struct Directories {
+    files: Directory,
+    arrays: Directory,
+}
+
+/// The memory of a table that outlives the process.
+#[derive(Clone, Copy)]
+enum Storage {
+    TmpfsFile,
+    BpfArray,
+}
+
+/// How far a table is on its way to a name that the next start finds.
+#[derive(PartialEq, Eq)]
+enum Stage {
+    /// It is the initial memfd, which no published tables have needed.
+    Unused,
+    /// It has this temporary name, since the previous process may still need its own.
+    Unpinned(PathBuf),
+    /// It is pinned, or stays a memfd because no file could be created.
+    Final,
 }
 
 struct Directory {
@@ -55,12 +78,9 @@ struct Table {
     /// The file name under which the table is pinned.
     name: &'static str,
     current: Arc<conntrack::Table>,
-    /// Whether `current` is still the initial memfd, which no published tables have needed.
-    is_unused: bool,
+    stage: Stage,
     /// Whether the table may contain entries from an earlier process, which this process's counters do not include.
     is_inherited: bool,
-    /// The temporary name of `current`, until it is pinned.
-    temp_path: Option<PathBuf>,
     /// An earlier process's table, whose entries still have to be copied into `current`.
     old_table: Option<Source>,
     /// The hash of each network's or port's name, by its ID. A later process uses the hashes to renumber entries.
@@ -100,9 +120,8 @@ impl ConntrackTables {
         let new_table = |name, current| Table {
             name,
             current,
-            is_unused: true,
+            stage: Stage::Unused,
             is_inherited: false,
-            temp_path: None,
             old_table: None,
             name_hashes: BTreeMap::new(),
         };
@@ -110,18 +129,20 @@ impl ConntrackTables {
         let directory_in =
             |base| Directory { base, owner: owner.to_owned(), name: name.clone(), lock: None };
         let tables = [new_table("nat", nat), new_table("acl", acl)];
-        let directories = [TABLES, BPFFS_TABLES_DIR].map(directory_in);
+        let directories =
+            Directories { files: directory_in(TABLES), arrays: directory_in(BPFFS_TABLES_DIR) };
         Self { tables, directories, time_origin, are_lost: [false; 2] }
     }
 
     /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
     pub(super) fn open_pinned(&mut self) {
-        self.directories.iter_mut().for_each(Directory::remove_stale);
+        self.directories.files.remove_stale();
+        self.directories.arrays.remove_stale();
         for table in &mut self.tables {
             // A table exists as both a tmpfs file and a BPF array only after a crash in `pin`. Both then have the same entries.
-            let paths =
-                self.directories.each_ref().map(|directory| directory.path().join(table.name));
-            let Some(path) = paths.into_iter().rfind(|path| path.exists()) else { continue };
+            let paths = [&self.directories.arrays, &self.directories.files]
+                .map(|directory| directory.path().join(table.name));
+            let Some(path) = paths.into_iter().find(|path| path.exists()) else { continue };
             match SharedLines::open_file(&path, LAYOUT) {
                 Ok(lines) => {
                     self.time_origin =
@@ -215,7 +236,7 @@ impl ConntrackTables {
 
     /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.
     pub(super) fn has_unused_table(&self) -> bool {
-        self.tables.iter().any(|table| table.is_unused)
+        self.tables.iter().any(|table| table.stage == Stage::Unused)
     }
 
     /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved. The
@@ -225,10 +246,16 @@ impl ConntrackTables {
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
             let is_pinned = matches!(table.old_table, Some(Source::Pinned(_)));
             let has_entries = table.current.tracking_generation() > 0;
-            if table.is_unused && (is_needed || is_pinned || has_entries) {
+            if table.stage == Stage::Unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
-                let directory = &mut self.directories[usize::from(Pins::tables_dir() != TABLES)];
-                (table.is_unused, table.is_inherited) = (false, table.old_table.is_some());
+                let storage = if Pins::tables_dir() == TABLES {
+                    Storage::TmpfsFile
+                } else {
+                    Storage::BpfArray
+                };
+                let directory = self.directories.of(storage);
+                table.stage = Stage::Final;
+                table.is_inherited = table.old_table.is_some();
                 if let Err(error) = table.move_to_file(directory, self.time_origin) {
                     tracing::warn!(%error, "conntrack cannot use a file: a restart loses its connections");
                 }
@@ -248,16 +275,14 @@ impl ConntrackTables {
         if Pins::tables_dir() == TABLES && !Pins::are_persistent() {
             return Err("the BPF file system ends with heddle's mount namespace".into());
         }
-        self.tables[0].move_to_file(&mut self.directories[1], self.time_origin)?;
-        self.tables[0].is_unused = false;
-        Ok(())
+        self.tables[0].move_to_file(&mut self.directories.arrays, self.time_origin)
     }
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_inherited(&self, now: Tick) {
         // A memfd that no published tables need can have return-path entries.
         let may_have_entries = |table: &&Table| {
-            !table.is_unused || matches!(table.old_table, Some(Source::Inherited(_)))
+            table.stage != Stage::Unused || matches!(table.old_table, Some(Source::Inherited(_)))
         };
         for table in self.tables.iter().filter(may_have_entries) {
             // Clear stale bucket locks: in a failed upgrade, the new process may have been killed during an insertion.
@@ -272,30 +297,31 @@ impl ConntrackTables {
     /// Gives the tables' files their persistent names, replacing the files of the previous process, which must have exited.
     pub(super) fn pin(&mut self) {
         for table in &mut self.tables {
-            table.old_table.take_if(|source| !matches!(source, Source::Pinned(_)));
-            let is_persistent = table.current.memory().is_persistent();
-            let is_array = table.current.memory().is_bpf_array();
-            let mut pin_table = || -> Result<(), Box<dyn Error>> {
-                let path = self.directories[usize::from(is_array)].open()?.join(table.name);
-                if let Some(temp_path) = table.temp_path.take() {
-                    fs::rename(temp_path, path)?;
-                    let _ = fs::remove_file(
-                        self.directories[usize::from(!is_array)].path().join(table.name),
-                    );
-                }
-                Ok(())
-            };
-            if is_persistent && let Err(error) = pin_table() {
+            if !matches!(table.old_table, Some(Source::Pinned(_))) {
+                table.old_table = None;
+            }
+            if table.current.memory().is_persistent()
+                && let Err(error) = table.pin(&mut self.directories)
+            {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
             }
         }
     }
 
     pub(crate) fn discard(&mut self) {
-        for directory in &mut self.directories {
+        for directory in [&mut self.directories.files, &mut self.directories.arrays] {
             let _ = fs::remove_dir_all(directory.path());
             directory.lock = None;
             directory.remove_stale();
+        }
+    }
+}
+
+impl Directories {
+    const fn of(&mut self, storage: Storage) -> &mut Directory {
+        match storage {
+            Storage::TmpfsFile => &mut self.files,
+            Storage::BpfArray => &mut self.arrays,
         }
     }
 }
@@ -331,13 +357,30 @@ impl Directory {
 }
 
 impl Table {
+    /// Also locks the directory of a table that an earlier process has pinned.
+    fn pin(&mut self, directories: &mut Directories) -> Result<(), Box<dyn Error>> {
+        let (own, other) = if self.current.memory().is_bpf_array() {
+            (Storage::BpfArray, Storage::TmpfsFile)
+        } else {
+            (Storage::TmpfsFile, Storage::BpfArray)
+        };
+        let path = directories.of(own).open()?.join(self.name);
+        if let Stage::Unpinned(temporary_path) = std::mem::replace(&mut self.stage, Stage::Final) {
+            fs::rename(temporary_path, path)?;
+            let _ = fs::remove_file(directories.of(other).path().join(self.name));
+        }
+        Ok(())
+    }
+
+    /// Maps the table of a hot restart's old process.
     fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
         let file = file.ok_or(MISSING_FD_ERROR)?;
         match SharedLines::map(file.try_clone()?, LAYOUT) {
             Ok(lines) if lines.is_persistent() => {
                 self.current = Arc::new(conntrack::Table::taken_over(lines));
                 self.current.rebuild_abort_filter();
-                (self.is_unused, self.is_inherited) = (false, true);
+                self.stage = Stage::Final;
+                self.is_inherited = true;
             }
             Ok(lines) => {
                 self.old_table = Some(Source::Inherited(conntrack::Table::taken_over(lines)))
@@ -373,7 +416,8 @@ impl Table {
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, self.current.seed());
         self.name_hashes.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
-        (self.current, self.temp_path) = (Arc::new(table), Some(path));
+        self.current = Arc::new(table);
+        self.stage = Stage::Unpinned(path);
         Ok(())
     }
 

@@ -1,6 +1,14 @@
 //! Keeps flow offload's synthetic packets (probes) from creating conntrack entries, and records which entries they matched.
+//! A probe takes the same walk as a real packet. Its mode is thread-local, which keeps it out of the signatures and the cost of that walk,
+//! but the compiler cannot tell where it matters. **Code that changes state for a packet has to ask here first:**
 //!
-//! The mode is thread-local, so the tables enforce it without help from the stages. It is read only on paths that would write.
+//! | code | for a probe |
+//! |---|---|
+//! | the conntrack tables | insert and end nothing, and update an entry only in a replay |
+//! | NAT, SNAT, FTP and return paths | [drop it](refuse_new_entry) where they need a new entry |
+//! | ACLs | create no entry, and count no bytes |
+//! | MAC learning | refreshes no address in a forecast |
+//! | rate limits | pass it without counting it |
 
 use std::cell::Cell;
 use std::ops::ControlFlow::{Break, Continue};
