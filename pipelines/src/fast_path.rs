@@ -73,8 +73,8 @@ pub(crate) fn decide_batch(
         return Progress::default();
     }
     prefetch(state, tables, from, &frames[..parsed_count]);
-    let (admitted_count, start) =
-        (admit(state, tables, from, &frames[..parsed_count]), verdicts.len());
+    let admitted_count = admit(state, tables, from, &frames[..parsed_count]);
+    let start = verdicts.len();
     let forwarded_count = push_verdicts(state, tables, from, &frames[..admitted_count], verdicts);
     let decided_count = confirm(&packets[..forwarded_count], &verdicts[start..]);
     verdicts.truncate(start + decided_count);
@@ -133,8 +133,9 @@ fn parse(
     frames: &mut [Frame],
     bytes_of: impl Fn(&Packet) -> Option<&[u8]>,
 ) -> usize {
-    let (receiving_port, segment, gateway) =
-        (from.receiving_port(), from.segment, from.gateway_mac);
+    let receiving_port = from.receiving_port();
+    let segment = from.segment;
+    let gateway = from.gateway_mac;
     let parse_frame = |packet: &mut Packet, frame: &mut Frame| {
         if packet.in_port != receiving_port {
             return None;
@@ -233,7 +234,8 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
         });
     }
     if from.port.learns {
-        let (fdb, now) = (state.fdb.view(), state.tick);
+        let fdb = state.fdb.view();
+        let now = state.tick;
         let entry = Entry { port: from.id, generation: from.port.generation };
         frames =
             take_while_sender(frames, move |sender| fdb.is_up_to_date(sender.mac_key, entry, now));
@@ -262,9 +264,13 @@ fn push_verdicts(
     frames: &[Frame],
     verdicts: &mut Vec<Verdict>,
 ) -> usize {
-    let (fdb, now, ageing) = (state.fdb.view(), state.tick, from.ageing);
-    let (mut destination, mut location) = (Key::NONE, Location::NONE);
-    let (mut egress, mut max_len) = (Egress { port: from.id, segment: from.segment }, 0);
+    let fdb = state.fdb.view();
+    let now = state.tick;
+    let ageing = from.ageing;
+    let mut destination = Key::NONE;
+    let mut location = Location::NONE;
+    let mut egress = Egress { port: from.id, segment: from.segment };
+    let mut max_len = 0;
     let mut find_egress = |frame: &Frame| {
         if frame.destination != destination {
             destination = frame.destination;
@@ -274,7 +280,8 @@ fn push_verdicts(
                 if port == from.id || from.port.bars.share_group(to.bars) {
                     return None;
                 }
-                (location, egress.port) = (new_location, port);
+                location = new_location;
+                egress.port = port;
                 max_len = usize::from(to.mtu.bytes()) + ethernet::HEADER_LEN;
             }
         }
@@ -297,7 +304,8 @@ fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {
     for packet in packets {
         let pulled = packet.pull_front(from.outer.into());
         debug_assert!(pulled.is_some(), "the inner frame was parsed");
-        (packet.in_port, packet.offload) = (from.id, Offload::PLAIN);
+        packet.in_port = from.id;
+        packet.offload = Offload::PLAIN;
     }
 }
 

@@ -77,8 +77,8 @@ const HOST_STAGE: Stage = Stage {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let is_gateway =
             |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
-        let ([source, destination], is_host) =
-            (addresses, |id| tables.port(id).bars.is_host_port());
+        let [source, destination] = addresses;
+        let is_host = |id| tables.port(id).bars.is_host_port();
         is_host(from) && is_gateway(source)
             || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
             || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
@@ -149,7 +149,8 @@ const RETURN_PATH_STAGE: Stage = Stage {
         state.connections.has_return_path(flow.tuple.destination.address, state.tick)
     },
     inspects_pair: |state, tables, &AddressPair { ports: [from, _], addresses, .. }| {
-        let (connections, from) = (&state.connections, tables.port(from));
+        let connections = &state.connections;
+        let from = tables.port(from);
         let [is_from_client, is_to_client] =
             addresses.map(|address| connections.has_return_path(address, state.tick));
         // Only a host's kernel sends requests that need a return path, and replies to them never come from the local kernel.

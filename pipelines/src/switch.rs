@@ -187,7 +187,8 @@ impl Switch {
         mut batch: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
-        let (state, tables) = (&mut self.state, &**self.tables.current());
+        let state = &mut self.state;
+        let tables = &**self.tables.current();
         // This prefetch costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         batch.iter().for_each(Packet::prefetch);
 
@@ -199,7 +200,8 @@ impl Switch {
             if T::ON {
                 return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
-            let (length, miss_installer) = (batch.len(), installer.as_deref_mut());
+            let length = batch.len();
+            let miss_installer = installer.as_deref_mut();
             let fast_path_run = &mut batch[..max_run_len.min(length)];
             let count_accepted = |packets: &[Packet], verdicts: &[Verdict]| {
                 miss_installer.map_or(packets.len(), |installer| {
@@ -222,11 +224,13 @@ impl Switch {
             };
             if decided_count > 0 {
                 self.fast_path_packets += decided_count as u64;
-                (batch, self.slow_path_run_len) = (&mut batch[decided_count..], 1);
+                batch = &mut batch[decided_count..];
+                self.slow_path_run_len = 1;
                 continue;
             }
             let (run, rest) = batch.split_at_mut(self.slow_path_run_len.min(length));
-            (batch, self.slow_path_run_len) = (rest, BATCH.min(2 * self.slow_path_run_len));
+            batch = rest;
+            self.slow_path_run_len = BATCH.min(2 * self.slow_path_run_len);
             match &mut installer {
                 Some(installer)
                     if run.iter().any(|packet| Some(packet.in_port) == offload_port) =>
@@ -362,7 +366,8 @@ impl Pipeline for Switch {
 
     #[inline(always)]
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step {
-        let (state, tables) = (&mut self.state, &**self.tables.current());
+        let state = &mut self.state;
+        let tables = &**self.tables.current();
         let step = walk::emit::<T>(state, tables, egress, packet);
         state.watched::<T>(|observers, now| observers.emitted(egress, step, packet, now));
         step
@@ -370,7 +375,8 @@ impl Pipeline for Switch {
 
     #[inline(never)]
     fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
-        let (state, tables) = (&mut self.state, &**self.tables.current());
+        let state = &mut self.state;
+        let tables = &**self.tables.current();
         let port = tables.port(egress.port);
         match &port.role {
             Role::Endpoint(segment) if *segment == egress.segment => match &port.policy {
@@ -430,7 +436,8 @@ impl Pipeline for Switch {
     #[inline(always)]
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress> {
         let tables = self.tables.current();
-        let (port, segment) = (tables.way(flood, index)?, flood.0);
+        let port = tables.way(flood, index)?;
+        let segment = flood.0;
         bridge::reaches(tables, port, packet).then_some(Egress { port, segment })
     }
 

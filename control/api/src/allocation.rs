@@ -38,7 +38,8 @@ impl Api {
         if kind == Kind::Endpoint {
             self.await_released_addresses(body).await;
         }
-        let (mut last_request, mut repeats) = (None, 0);
+        let mut last_request = None;
+        let mut repeats = 0;
         for _ in 0..MAX_ALLOC_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
@@ -80,8 +81,8 @@ impl Api {
             let release_request = self.daemon.borrow_mut().give_back(block);
             self.grant_or_error(release_request).await?;
         }
-        let (start, request) =
-            (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });
+        let start = Instant::now();
+        let request = AllocRequest::RemoveNetwork { name: name.to_owned() };
         // Retry for a while: a host that has just removed its last endpoint is still in the network, but is about to leave it.
         while let Err(error) = self.request_grant(request.clone()).await {
             let is_in_use = matches!(error, GrantError::Refused(AllocError::InUse { .. }));

@@ -57,7 +57,8 @@ impl Api {
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capture_state.set(CaptureState::On);
-        let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capture_state));
+        let daemon = Rc::clone(&self.daemon);
+        let state = Rc::clone(&self.capture_state);
         let (chunk_sender, client) = channel(CHUNK_QUEUE_LEN);
         let capture_task = ActiveCapture { daemon, state, capture: Some(capture), chunk_sender };
         tokio::task::spawn_local(capture_task.run());

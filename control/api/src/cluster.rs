@@ -154,7 +154,8 @@ impl Api {
             AdminCommand::Leave(_) => Some(false),
             _ => None,
         };
-        let (is_join, start) = (matches!(command, AdminCommand::Join(..)), Instant::now());
+        let is_join = matches!(command, AdminCommand::Join(..));
+        let start = Instant::now();
         // A separate statement, so that the `RefCell` borrow of the daemon ends before the await.
         let pending_reply = self.daemon.borrow().cluster().order(command);
         match pending_reply.await.unwrap_or(Err(Error::Ended))? {
@@ -210,7 +211,8 @@ impl Api {
 
     async fn recover_cluster(&self, body: Value) -> Reply {
         let Recover { backup } = body::parse(body)?;
-        let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
+        let node_info = self.node_info()?;
+        let seeds = self.daemon.borrow().seeds().to_vec();
         let response =
             self.run_maintenance(|d| d.cluster().recover(node_info, seeds, backup)).await?;
         self.wait_for_membership(true).await;

@@ -102,7 +102,8 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
 }
 
 fn daemon_setup(daemon: &Daemon) -> Setup {
-    let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
+    let switch = daemon.switch();
+    let cluster = show::cluster::View::of(daemon);
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(host_device).collect();
     // `[host]` changes need a restart, so report the settings from start-up. Networks, endpoints and peers come from the live model.

@@ -120,7 +120,9 @@ impl Api {
             ApiResponse::conflict(format!("at most {MAX_WATCHERS} clients can watch records"))
         })?;
         let (line_sender, client) = channel(EVENT_QUEUE_LEN);
-        let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
+        let daemon = Rc::downgrade(&self.daemon);
+        let network = network.into();
+        let table = table.into();
         tokio::task::spawn_local(async move {
             Watch { daemon, network, table, line_sender }.run().await;
             drop(permit);

@@ -194,7 +194,8 @@ impl<'a> Target<'a> {
             return Some(Self::AddressCheck(network));
         }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
-        let (first, name) = (parts.next()?, parts.next());
+        let first = parts.next()?;
+        let name = parts.next();
         if let Some(kind) = KINDS.into_iter().find(|kind| segment_and_topic(*kind).0 == first) {
             return Some(name.map_or(Self::Objects(kind), |name| Self::Object(kind, name)));
         }
@@ -249,7 +250,8 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 }
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
-    let (switch, model) = (daemon.switch(), daemon.switch().inventory.model());
+    let switch = daemon.switch();
+    let model = daemon.switch().inventory.model();
     let limit =
         || query::parse_number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();

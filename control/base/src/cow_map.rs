@@ -150,7 +150,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
             let chunk_pairs = self.chunks.iter().zip(other.chunks);
             let shared_len =
                 chunk_pairs.take_while(|(chunk, other)| Arc::ptr_eq(chunk, other)).count();
-            (self.chunks, other.chunks) = (&self.chunks[shared_len..], &other.chunks[shared_len..]);
+            self.chunks = &self.chunks[shared_len..];
+            other.chunks = &other.chunks[shared_len..];
         }
     }
 }

@@ -117,7 +117,8 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
 /// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     let range = read_port_range();
-    let (range, first) = (range.trim(), *ports.start());
+    let range = range.trim();
+    let first = *ports.start();
     let range_end = range.split_whitespace().nth(1).and_then(|end| end.parse::<u16>().ok());
     if range_end.is_some_and(|end| end >= first) {
         return Some(format!("{PORT_RANGE_SYSCTL} is {range}, and should end below {first}"));

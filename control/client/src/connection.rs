@@ -182,7 +182,8 @@ impl AsyncClient {
 
     /// The body of a successful response, or the error that an unsuccessful one reports.
     async fn check_status(&self, response: Response<Incoming>) -> Result<Incoming, Error> {
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         if status.is_success() {
             return Ok(body);
         }

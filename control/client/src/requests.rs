@@ -215,7 +215,8 @@ impl AsyncClient {
 
     /// Updates the settings named in `keys` to their values in `spec`, or resets them if `spec` has none. A missing service is ignored.
     pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
-        let (values, path) = (json!(spec), format!("/v1/services/{}", spec.name));
+        let values = json!(spec);
+        let path = format!("/v1/services/{}", spec.name);
         let patch: Value = keys.iter().map(|&key| (key, values[key].clone())).collect();
         none_if_not_found(self.call(Method::PATCH, &path, Some(&patch)).await).map(drop)
     }

@@ -156,7 +156,8 @@ fn parse_idle_timeouts(text: &str) -> Result<Value, String> {
 
 fn parse_backend(text: &str) -> Result<Backend, String> {
     let mut parts = text.split(',');
-    let (name, mut keys) = (parts.next().unwrap_or_default().to_owned(), Map::new());
+    let name = parts.next().unwrap_or_default().to_owned();
+    let mut keys = Map::new();
     for part in parts {
         let weight = part.strip_prefix("weight=").and_then(|weight| weight.parse::<u32>().ok());
         let weight = weight.ok_or("expected BACKEND or BACKEND,weight=NUMBER")?;

@@ -79,7 +79,8 @@ pub fn hear(mut script: &[u8]) {
 /// # Panics
 /// If an unsigned record set is accepted, or the resulting state does not survive serialization.
 pub fn serve(script: &str) {
-    let (mut state, replica) = (State::default(), LazyCell::new(new_store));
+    let mut state = State::default();
+    let replica = LazyCell::new(new_store);
     for (serial, line) in (1..).zip(script.lines()) {
         let time = Duration::from_secs(serial);
         if let Ok(op) = serde_json::from_str::<AllocRequest>(line) {

@@ -142,7 +142,8 @@ impl ConfigFile {
     /// Parses a configuration. `file_name` is used in error messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         if text.len() > MAX_FILE_BYTES {
-            let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
+            let found = format!("{} bytes", text.len());
+            let expected = "at most 16 MiB";
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
         }
         let root = parse_toml(text).map_err(|errors| {
@@ -325,7 +326,8 @@ fn name_of(node: &Node) -> &str {
 fn table_list<'n>(root: &'n Node, key: &str, problems: &mut Vec<Problem>) -> &'n [Node] {
     let Some(node) = root.get(key) else { return &[] };
     let Value::List(items) = &node.value else {
-        let (path, advice) = (Path::default().key(key), format!("write [[{key}]]"));
+        let path = Path::default().key(key);
+        let advice = format!("write [[{key}]]");
         let found = node.type_name();
         problems.push(Problem::new(Kind::WrongType, path, found, "a list of tables", advice));
         return &[];

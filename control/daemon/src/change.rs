@@ -46,7 +46,8 @@ impl Daemon {
     /// Returns an applied object as JSON, with its defaults, allocations and origin. If several remote endpoints in the configuration file
     /// have this name, the first is returned.
     pub fn inspect(&self, kind: Kind, name: &str) -> Result<Value, Error> {
-        let (model, shared) = (self.local.model(), self.cluster.shared());
+        let model = self.local.model();
+        let shared = self.cluster.shared();
         let applied_json = kind.inspect(model, name);
         let json = match kind {
             Kind::Remote => {
@@ -239,7 +240,8 @@ impl Kind {
     /// warning, because earlier versions accepted them. They are stripped, so that a request cannot set internal keys such as a service's
     /// owner.
     pub(crate) fn validate(self, request: &mut Value) -> Result<(), Error> {
-        let (schema, body) = (self.schema(), request.clone());
+        let schema = self.schema();
+        let body = request.clone();
         let check_acl = |acl: Option<Vec<config::Rule>>| {
             let problems = config::malformed_addresses(acl.as_deref());
             if problems.is_empty() { Ok(()) } else { Err(problems) }

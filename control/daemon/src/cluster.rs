@@ -96,7 +96,8 @@ impl ClusterSync {
         let view = stored.map(|stored| inherited.unwrap_or(stored)).unwrap_or_default();
         let topology =
             Topology { applied_peers: peer_specs(&view, fingerprint), ..Topology::default() };
-        let (state, events) = (ClusterState::new(thread, view), Some(events));
+        let state = ClusterState::new(thread, view);
+        let events = Some(events);
         Ok(Self {
             state,
             events,
@@ -151,7 +152,8 @@ impl ClusterSync {
         local: &mut LocalState,
         events: impl IntoIterator<Item = ClusterEvent>,
     ) {
-        let (mut flow_guards, mut has_new_view) = (Vec::new(), false);
+        let mut flow_guards = Vec::new();
+        let mut has_new_view = false;
         for event in events {
             if matches!(event, ClusterEvent::Cluster(_) | ClusterEvent::Said(..)) {
                 self.record_cache.is_outdated = true;
@@ -159,7 +161,8 @@ impl ClusterSync {
             match event {
                 ClusterEvent::Cluster(view) => {
                     self.apply_view(local, view);
-                    (self.state.should_retry_rejected, has_new_view) = (true, true);
+                    self.state.should_retry_rejected = true;
+                    has_new_view = true;
                 }
                 ClusterEvent::Said(host, RemoteRecords { records, awaited, is_cut, hold }) => {
                     if is_cut {
@@ -191,7 +194,8 @@ impl ClusterSync {
     }
 
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
-        let (now, state) = (Instant::now(), &mut self.state);
+        let now = Instant::now();
+        let state = &mut self.state;
         state.tunnels.tick(&local.switch, &state.shared.view, &state.hosts, now);
         self.probe_data_paths(local);
         self.expire_grace(local, now);
@@ -224,7 +228,8 @@ impl ClusterSync {
         state.shared.catalog.update(&view);
         self.allocations.shortages.add_announced(&old_shortages, &state.shared.catalog.shortages);
         let old_view = std::mem::replace(&mut state.shared.view, view);
-        (state.warnings, state.local_model_changed) = (WarnOnce::default(), true);
+        state.warnings = WarnOnce::default();
+        state.local_model_changed = true;
         self.leave_deleted_networks(local, &old_view, has_left_swarm);
         self.mark_member_peers(local);
         self.topology.apply_members(local, &mut self.state, &old_view, departed_hosts);

@@ -139,7 +139,9 @@ impl HandoffState {
         // Allocate once: a reallocation would leave an unwiped copy of the keys.
         let mut bytes =
             Vec::with_capacity(key_materials().map(|material| material.bytes().len()).sum());
-        key_materials().for_each(|material| bytes.extend_from_slice(material.bytes()));
+        for material in key_materials() {
+            bytes.extend_from_slice(material.bytes());
+        }
         Zeroizing::new(bytes)
     }
 

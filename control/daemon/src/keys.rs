@@ -41,7 +41,8 @@ impl KeyExchange {
     ) -> Result<Self, Error> {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
-        let (fingerprint, sa_batches) = (identity.fingerprint(), Some(sa_batches));
+        let fingerprint = identity.fingerprint();
+        let sa_batches = Some(sa_batches);
         let (spec, saved_state) = Default::default();
         let busy_peers = BusyPeers::load(state_dir);
         Ok(Self { fingerprint, thread, sa_batches, busy_peers, is_early: false, spec, saved_state })

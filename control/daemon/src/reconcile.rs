@@ -180,8 +180,10 @@ impl LocalState {
         self.switch.renew_way_out();
         let result = self.switch.secure();
         self.exit_on_error(result)?;
-        (self.file, self.objects) = (file, objects);
-        (self.validator, self.skipped_objects) = (full_plan.validator, full_plan.skipped);
+        self.file = file;
+        self.objects = objects;
+        self.validator = full_plan.validator;
+        self.skipped_objects = full_plan.skipped;
         Ok((changes, self.skipped_objects.clone()))
     }
 

@@ -66,10 +66,9 @@ impl Daemon {
         files: &mut FdList,
     ) -> Result<Self, Error> {
         let mut file = ConfigFile::load(path)?;
-        inherited
-            .settings
-            .into_iter()
-            .for_each(|settings| settings.apply_to(&mut file.config.host));
+        for settings in inherited.settings {
+            settings.apply_to(&mut file.config.host);
+        }
         let config = &file.config;
         if config.host.requires_aws_lc {
             Implementation::AwsLc.choose();
@@ -83,7 +82,8 @@ impl Daemon {
         }
         let mut switch = Switch::start(config, plane).map_err(Error::Switch)?;
         switch.close_gate();
-        let (workers, is_cold_start) = (switch.cores().len(), !switch.plane.is_heir());
+        let workers = switch.cores().len();
+        let is_cold_start = !switch.plane.is_heir();
         switch.manual = StaticSa::load(config, workers)?;
         switch.host_network.routes_swarm_subnets = file.routes_swarm_subnets;
         switch.host_network.last_drop_is_policy = file.last_drop_is_policy;
@@ -120,7 +120,8 @@ impl Daemon {
         cluster.on_objects_replaced(&local);
         local.switch.forget_vectors();
         local.switch.keep_out(&inherited.failing).map_err(Error::Switch)?;
-        let (config_path, path_probes) = (path.to_owned(), Default::default());
+        let config_path = path.to_owned();
+        let path_probes = Default::default();
         Ok(Self {
             config_path,
             local,

@@ -44,7 +44,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     if firewall_names.is_empty() {
         return checks;
     }
-    let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
+    let egress = setup.egress_subnets();
+    let published = setup.published_subnets();
     let will_add_rules = setup.adds_allow_rules && !daemon.is_running();
     for entries in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
         let subnet = entries[0].subnet;
@@ -199,7 +200,8 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let (outcome, from) =
         sources.into_iter().map(outcome_from).max_by_key(|(outcome, _)| severity(outcome))?;
     let source_label = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
-    let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
+    let check = Check::new("firewall", port);
+    let traffic = port.purpose.name();
     // Without a peer address to test with, a rule that allows only certain sources looks like a block, so it is only a warning.
     let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
     let traffic = format!("{traffic} from {source_label}");

@@ -16,7 +16,8 @@ pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
                 "add a default route, or set `device` in [underlay]",
             );
         }
-        let (check, is_used) = (Check::new("device", name), !setup.is_assumed);
+        let check = Check::new("device", name);
+        let is_used = !setup.is_assumed;
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
         let fix = "correct the device, or its settings in the configuration";
         match (link, problem) {
@@ -39,7 +40,8 @@ pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
 }
 
 pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
-    let (subnets, egress) = (setup.forwarded_subnets(), setup.egress_subnets());
+    let subnets = setup.forwarded_subnets();
+    let egress = setup.egress_subnets();
     let check_family = |(is_ipv4, version, setting): (bool, &str, &str)| {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
         let check = Check::new("forwarding", version);

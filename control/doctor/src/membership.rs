@@ -32,9 +32,10 @@ fn check_quorum(members: &[MemberHealth]) -> Check {
     let failed_voters =
         voters().filter_map(|member| Some(format!("{} ({})", member.name, member.error.as_ref()?)));
     let failures: Vec<_> = failed_voters.collect();
-    let (total, reachable) = (voters().count(), voters().count() - failures.len());
-    let (summary, majority) =
-        (format!("{reachable} of {total} voters are reachable"), total / 2 + 1);
+    let total = voters().count();
+    let reachable = voters().count() - failures.len();
+    let summary = format!("{reachable} of {total} voters are reachable");
+    let majority = total / 2 + 1;
     let failures = failures.join(", ");
     if reachable < majority {
         let fix = "start them, or run `heddle cluster recover` if they are gone for good";
@@ -98,13 +99,15 @@ fn check_clocks(members: &[MemberHealth]) -> Option<Check> {
         return Some(check.ok(format!("within {limit_secs} s of other members'")));
     }
     let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
-    let (seconds, name) = (offset_ms.unsigned_abs() / 1_000, &member.name);
+    let seconds = offset_ms.unsigned_abs() / 1_000;
+    let name = &member.name;
     let fix = "synchronize the clocks with NTP; from one hour on, hosts may fail to join";
     Some(check.warn(format!("clock skew: {seconds} s {direction} that of {name}"), fix))
 }
 
 fn check_certificate(expires_in: i64) -> Check {
-    let (check, days) = (Check::new("certificate", "this host"), expires_in / DAY_SECONDS);
+    let check = Check::new("certificate", "this host");
+    let days = expires_in / DAY_SECONDS;
     let fix = "it is renewed when this host reaches the leader and their clocks agree";
     if expires_in < 0 {
         check.fail(format!("expired {} days ago", -days), fix)

@@ -199,7 +199,8 @@ impl ProbeResults<'_> {
                 [false, true].into_iter().filter_map(|encrypted| self.path_result(peer, encrypted));
             paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
         };
-        let (mtu, low_mtu) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
+        let mtu = peer.underlay_mtu;
+        let low_mtu = peer.path_mtu.filter(|&n| n < peer.underlay_mtu);
         let fix = match low_mtu {
             Some(path) => {
                 format!("raise the path's MTU, or set underlay.mtu = {path} on all hosts")

@@ -65,7 +65,8 @@ pub enum Purpose {
 /// Sets [`Port::taken_by`] for each port that another process has bound. heddle's own VXLAN device, in the namespace `netns`, is ignored.
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     // List all listeners before heddle's own sockets, so that a socket opened in between is not attributed to another program.
-    let (listeners, inodes) = (listeners(), own_socket_inodes());
+    let listeners = listeners();
+    let inodes = own_socket_inodes();
     let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
     let own_ports: HashSet<_> =
@@ -129,8 +130,8 @@ pub(crate) fn required_ports(
             let is_published_here = |published: &config::service::Published| {
                 !published.is_local || service.has_backend_here(model)
             };
-            let (published, range) =
-                (listener.published.filter(is_published_here)?, listener.published_ports()?);
+            let published = listener.published.filter(is_published_here)?;
+            let range = listener.published_ports()?;
             Some(Port {
                 service: Some(service.spec.name.clone()),
                 is_tcp: listener.protocol == protocol::TCP,
@@ -148,7 +149,8 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
         |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
     let (free_ports, listed_ports): (Vec<_>, Vec<_>) = ports.iter().partition(is_free_published);
     let check_port = |port: &Port| {
-        let (check, mut purpose) = (Check::new("port", port), port.purpose.name().to_owned());
+        let check = Check::new("port", port);
+        let mut purpose = port.purpose.name().to_owned();
         purpose.extend(port.service.iter().map(|service| format!(" `{service}`")));
         let Some(owner) = &port.taken_by else {
             return check.ok(format!("no conflict for {purpose}"));

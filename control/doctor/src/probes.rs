@@ -37,7 +37,8 @@ pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Resul
 /// Sends the daemon's VXLAN probes over unencrypted `paths`. `local` is the daemon's underlay address and VXLAN port.
 pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec<PathResult>> {
     let receiver = Receiver::open(local)?;
-    let (mut senders, mut by_address) = (HashMap::new(), HashMap::new());
+    let mut senders = HashMap::new();
+    let mut by_address = HashMap::new();
     for path in &paths {
         senders.insert(path.peer.id, open_sender(local.ip())?);
         by_address.insert(path.peer.spec.address, (path.peer.id, path.network.id));
@@ -125,8 +126,10 @@ pub(crate) async fn ping_peers(
     peers: &[IpAddr],
     mtu: u16,
 ) -> Result<HashMap<IpAddr, bool>, icmp::OpenError> {
-    let (socket, token) = (icmp::Socket::open(source)?, u64::from(std::process::id()));
-    let (mut answers, mut buffer) = (HashMap::new(), vec![0; icmp::MAX_PACKET_LEN]);
+    let socket = icmp::Socket::open(source)?;
+    let token = u64::from(std::process::id());
+    let mut answers = HashMap::new();
+    let mut buffer = vec![0; icmp::MAX_PACKET_LEN];
     for tick in 0..ECHO_ROUNDS * ECHO_INTERVAL_TICKS {
         let lacks_full_size_reply = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
         if !peers.iter().any(|peer| lacks_full_size_reply(&peer)) {

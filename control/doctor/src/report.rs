@@ -56,7 +56,8 @@ impl Report {
 impl Check {
     /// Starts a check result, with the status skipped. Complete it with `ok`, `skip`, `warn` or `fail`.
     pub fn new(check: &str, subject: impl Display) -> Self {
-        let (check, subject) = (check.to_owned(), escape(subject));
+        let check = check.to_owned();
+        let subject = escape(subject);
         Self { check, subject, status: Status::Skipped, detail: String::new(), fix: None }
     }
 

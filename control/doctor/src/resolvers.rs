@@ -17,7 +17,8 @@ const MAX_REPORTED_LINES: usize = 16;
 
 pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let network_upstreams = || setup.networks.iter().map(|network| network.upstreams.as_ref());
-    let (mut checks, mut servers) = (Vec::new(), Vec::new());
+    let mut checks = Vec::new();
+    let mut servers = Vec::new();
     // If no network exists yet, resolv.conf is still checked, because new networks use its servers by default.
     if setup.networks.is_empty() || network_upstreams().any(|upstreams| upstreams.is_none()) {
         let file_check = || Check::new("resolver", ResolvConf::PATH);

@@ -211,7 +211,8 @@ impl Setup {
         let host_networks = setup.networks.iter().filter(|network| network.includes_host);
         let candidates: Vec<_> = host_networks.flat_map(Network::route_candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
-        let (link, prefix) = (config.outside.device_name(), config.outside.device_prefix());
+        let link = config.outside.device_name();
+        let prefix = config.outside.device_prefix();
         let is_bridge =
             |name: &str| config.networks.iter().any(|network| network.bridge() == Some(name));
         let is_own_device =

@@ -80,7 +80,8 @@ impl Devices {
                 *route_counts.entry((route.device, route.prefix)).or_default() += 1;
             }
         }
-        let (mut previous, mut result) = (std::mem::take(&mut self.applied), Ok(()));
+        let mut previous = std::mem::take(&mut self.applied);
+        let mut result = Ok(());
         for (device, link) in
             desired.iter().filter_map(|device| Some((device, links.get(&device.name)?)))
         {
@@ -210,7 +211,9 @@ impl Devices {
 
     /// Marks all devices for full reconfiguration.
     pub(crate) fn invalidate(&mut self) {
-        self.applied.values_mut().for_each(|(_, state)| *state = None);
+        for (_, state) in self.applied.values_mut() {
+            *state = None;
+        }
     }
 
     /// Sets the permanent neighbour entry of an address, or removes its entry if `mac` is `None`.

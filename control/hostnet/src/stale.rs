@@ -93,7 +93,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
         let Changes { released_ips, removed_subnets, rules, .. } = self.changes;
-        let (source, responder) = (entry.original[0].ip(), entry.reply[0].ip());
+        let source = entry.original[0].ip();
+        let responder = entry.reply[0].ip();
         released_ips.contains(&source)
             || released_ips.contains(&responder)
             || removed_subnets.iter().any(|subnet| subnet.contains(&source))
@@ -102,7 +103,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 
     fn is_translated_wrongly(&mut self, entry: &Entry) -> bool {
-        let ([source, destination], responder) = (entry.original, entry.reply[0].ip());
+        let [source, destination] = entry.original;
+        let responder = entry.reply[0].ip();
         let redirect_port = self.setup.redirect_port(entry.protocol, destination);
         if entry.status & status::DNAT != 0 && responder == destination.ip() {
             let port = entry.reply[0].port();
@@ -137,7 +139,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     /// Whether an entry was DNATed by heddle to an outdated target. A connection keeps its target while its port is published, but a UDP
     /// flow must move when the port passes to another container.
     fn has_old_target(&mut self, entry: &Entry) -> bool {
-        let (destination, responder) = (entry.original[1], entry.reply[0]);
+        let destination = entry.original[1];
+        let responder = entry.reply[0];
         let forward = self.find_forward(entry);
         if self.changes.old_dnat_ips.contains(&responder.ip()) {
             return !forward
@@ -156,7 +159,9 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 
     fn find_forward(&mut self, entry: &Entry) -> Option<&'a Forward> {
         let key @ (protocol, to) = (entry.protocol, entry.original[1]);
-        self.port_is_published[usize::from(to.port())].then_some(())?;
+        if !self.port_is_published[usize::from(to.port())] {
+            return None;
+        }
         let setup = self.setup;
         *self.forward_cache.entry(key).or_insert_with(|| setup.forward(protocol, to))
     }

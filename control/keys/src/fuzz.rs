@@ -25,7 +25,8 @@ pub fn listen(text: &str) {
     let id = PeerId { port: PortId(1), generation: PortGeneration::FIRST };
     let peer = Peer { id, address: [192, 0, 2, 12].into(), fingerprint: Fingerprint([1; 32]) };
     let address = Some([192, 0, 2, 11].into());
-    let (mut now, mut conn) = (Duration::ZERO, None);
+    let mut now = Duration::ZERO;
+    let mut conn = None;
     keyring.configure(&KeyingSpec { address, peers: vec![peer], ..KeyingSpec::default() }, now);
     for line in text.lines() {
         if line.starts_with(RECONNECT_PREFIX) || conn.is_none() {

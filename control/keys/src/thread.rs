@@ -237,8 +237,10 @@ impl KeyExchangeIo {
 
     fn configure(&mut self, spec: &KeyingSpec) {
         if (self.address, self.port) != (spec.address, spec.port) {
-            (self.address, self.port) = (spec.address, spec.port);
-            (self.listener, self.is_bind_error_logged) = (None, false);
+            self.address = spec.address;
+            self.port = spec.port;
+            self.listener = None;
+            self.is_bind_error_logged = false;
         }
         self.tls.pin_fingerprints(spec.peers.iter().map(|peer| peer.fingerprint));
         self.known_addresses = spec.hosts.iter().copied().collect();
@@ -323,7 +325,8 @@ impl KeyExchangeIo {
 
     fn connect(&mut self, conn: ConnectionId, peer: Peer) {
         let to = SocketAddr::new(peer.address, self.port);
-        let (from, client) = (self.address, self.tls.client_config(peer.fingerprint));
+        let from = self.address;
+        let client = self.tls.client_config(peer.fingerprint);
         self.spawn_connection(conn, async move {
             let connector = TlsConnector::from(client.map_err(tls_failure)?);
             let stream = connect_from(from, to).await;
@@ -345,12 +348,14 @@ impl KeyExchangeIo {
         // At the limit, the oldest handshake is closed instead of the new one, so that other clients at a peer's address cannot block the
         // peer.
         let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
-        let (count, oldest) = (pending.clone().count(), pending.map(|(conn, _)| *conn).next());
+        let count = pending.clone().count();
+        let oldest = pending.map(|(conn, _)| *conn).next();
         if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {
             self.handshakes.remove(&oldest);
             self.connections.remove(&oldest);
         }
-        let (conn, server) = (self.keyring.next_connection_id(), Arc::clone(&self.tls.server));
+        let conn = self.keyring.next_connection_id();
+        let server = Arc::clone(&self.tls.server);
         self.handshakes.insert(conn, from);
         self.spawn_connection(conn, async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream));
@@ -369,7 +374,8 @@ impl KeyExchangeIo {
         conn: ConnectionId,
         handshake: impl Future<Output = HandshakeResult> + Send + 'static,
     ) {
-        let ((outbox, mut messages), events) = (unbounded_channel(), self.events.0.clone());
+        let (outbox, mut messages) = unbounded_channel();
+        let events = self.events.0.clone();
         self.connections.insert(conn, outbox);
         tokio::spawn(async move {
             let send_event = |event| _ = events.send((conn, event));

@@ -42,12 +42,16 @@ impl AddressIndex {
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {
         self.insert_ips(remote.segment, remote.mac, &remote.addresses);
-        name_keys(remote).for_each(|key| _ = self.name_index.insert(key, ()));
+        for key in name_keys(remote) {
+            self.name_index.insert(key, ());
+        }
     }
 
     pub(crate) fn remove_remote(&mut self, remote: &Remote) {
         self.remove_ips(remote.segment, remote.mac, &remote.addresses);
-        name_keys(remote).for_each(|key| _ = self.name_index.remove(&key));
+        for key in name_keys(remote) {
+            self.name_index.remove(&key);
+        }
     }
 
     pub(crate) fn add_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {

@@ -71,8 +71,10 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, config, model } = self;
-        let (networks, ports) = (config.networks.len(), config.ports.len());
-        let (networks, ports) = (pluralise(networks, "network"), pluralise(ports, "port"));
+        let networks = config.networks.len();
+        let ports = config.ports.len();
+        let networks = pluralise(networks, "network");
+        let ports = pluralise(ports, "port");
         writeln!(f, "{file} is valid: {networks}, {ports}")?;
         write_host(f, &config.host)?;
         write_underlay(f, model, &config.sas)?;
@@ -250,7 +252,8 @@ fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::R
         let note = if is_router { " (default route)" } else { "" };
         writeln!(f, "  reserved {} for {}{note}", reserved.address, reserved.name)?;
     }
-    let (ageing, limit) = (network.ageing, network.mac_limit);
+    let ageing = network.ageing;
+    let limit = network.mac_limit;
     writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
 }
 
@@ -310,8 +313,8 @@ fn write_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::R
     let ports: Vec<_> = spec.ports.iter().map(format_port).collect();
     let ports = if ports.is_empty() { "no ports".to_owned() } else { comma_separated(&ports) };
     let backends = pluralise(spec.backends.len(), "backend");
-    let (vips, automatic) =
-        (comma_separated(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
+    let vips = comma_separated(&service.vips);
+    let automatic = if spec.is_allocated() { " (automatic)" } else { "" };
     let addresses = match spec.mode {
         Mode::Vip => format!("at {vips}{automatic}"),
         Mode::Dnsrr => "with DNS round robin".to_owned(),

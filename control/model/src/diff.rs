@@ -146,11 +146,13 @@ impl Model {
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         changes.extend(new.endpoints.values().filter_map(|e| diff_endpoint(old, new, e)));
         let to_change = |old, new| Change::RemoteChanged { old, new };
-        let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
+        let added = Change::RemoteAdded;
+        let removed = Change::RemoteRemoved;
         changes.extend(diff_map(&old.remotes, &new.remotes, added, to_change, removed));
         changes.extend(identity_changes(old, new));
         let to_change = |old, new| Change::ServiceChanged { old, new };
-        let (added, removed) = (Change::ServiceAdded, Change::ServiceRemoved);
+        let added = Change::ServiceAdded;
+        let removed = Change::ServiceRemoved;
         changes.extend(diff_map(&old.services, &new.services, added, to_change, removed));
         changes
     }
@@ -175,7 +177,8 @@ fn diff_map<K: Ord, T: Eq>(
     changed: fn(Arc<T>, Arc<T>) -> Change,
     removed: fn(Arc<T>) -> Change,
 ) -> impl Iterator<Item = Change> {
-    let (mut updates, mut removals) = (Vec::new(), Vec::new());
+    let mut updates = Vec::new();
+    let mut removals = Vec::new();
     for (_, old, new) in new.changes(old) {
         match new {
             Some(new) => updates.extend(change_between(old, new, added, changed)),

@@ -104,7 +104,8 @@ impl Ids {
     pub(crate) fn import(table: IdTable) -> Self {
         let IdTable { segments, ports, generations } = table;
         let mut ids = Self::default();
-        (ids.segments.state, ids.ports.state) = (segments, ports);
+        ids.segments.state = segments;
+        ids.ports.state = ports;
         let decode_entry = |(port, number)| Some((PortId(port), PortGeneration::new(number)?));
         ids.generations = generations.into_iter().filter_map(decode_entry).collect();
         ids

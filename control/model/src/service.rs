@@ -116,7 +116,9 @@ impl Service {
                 BackendEligibility::Old | BackendEligibility::Rest => {}
             }
         }
-        spec.backends.iter().for_each(|backend| _ = removed.remove(&backend.place));
+        for backend in &spec.backends {
+            removed.remove(&backend.place);
+        }
         // A start time in the future is clamped to now, because the clock may have been set back.
         let removed = removed.into_iter().map(|(target, since)| (target.clone(), since.min(now)));
         let is_same_network = old.is_none_or(|old| old.spec.network == spec.network);

@@ -65,7 +65,9 @@ impl Model {
                 }
             }
         }
-        spec.backends.iter().for_each(|backend| _ = alias_matches.remove(&backend.place));
+        for backend in &spec.backends {
+            alias_matches.remove(&backend.place);
+        }
         if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
@@ -92,14 +94,18 @@ impl Model {
         let name = &service.spec.name;
         self.remove_service(name);
         self.listening.insert((service.segment, name.clone()), Arc::clone(&service));
-        backend_entries(&service).for_each(|entry| _ = self.backend_index.insert(entry, ()));
+        for entry in backend_entries(&service) {
+            self.backend_index.insert(entry, ());
+        }
         self.services.insert(name.clone(), service);
     }
 
     pub(crate) fn remove_service(&mut self, name: &str) -> Option<Arc<Service>> {
         let service = self.services.remove(name)?;
         self.listening.remove(&(service.segment, name.to_owned()));
-        backend_entries(&service).for_each(|entry| _ = self.backend_index.remove(&entry));
+        for entry in backend_entries(&service) {
+            self.backend_index.remove(&entry);
+        }
         Some(service)
     }
 }

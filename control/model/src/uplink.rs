@@ -130,7 +130,9 @@ impl<'d> UplinkSpec<'d> {
             Lan::Trunk(config::Trunk { tagged, native }) => {
                 self.native = self.native.or(*native);
                 let vids = tagged.iter().chain(native);
-                vids.for_each(|vid| self.add_vlan(*vid, Ageing::Trunk(ageing)));
+                for vid in vids {
+                    self.add_vlan(*vid, Ageing::Trunk(ageing));
+                }
             }
         }
     }

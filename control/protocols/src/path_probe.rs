@@ -161,7 +161,8 @@ impl Path {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         })?;
-        let (source, ethertype) = (self.local_mac?, ethernet::ARP.into());
+        let source = self.local_mac?;
+        let ethertype = ethernet::ARP.into();
         let header = ethernet::Header { destination: remote.mac, source, ethertype };
         let request = arp::Packet::request(source, Ipv4Addr::UNSPECIFIED, target);
         Some([header.as_bytes(), request.as_bytes()].concat())
@@ -188,7 +189,8 @@ impl Probes {
     /// Calls `send` for each probe frame that is due; an error from `send` stops the probing of that path. Returns whether the run
     /// continues. A run takes at most 300 ticks.
     pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
-        let (round, slot) = (self.tick_count / TICKS_PER_ROUND, self.tick_count % TICKS_PER_ROUND);
+        let round = self.tick_count / TICKS_PER_ROUND;
+        let slot = self.tick_count % TICKS_PER_ROUND;
         self.tick_count += 1;
         let paths = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
         let is_sending = round < 2 * ROUNDS_PER_SIZE;
@@ -228,8 +230,10 @@ impl Probes {
                 }
                 None => Outcome::Unconfirmed,
             };
-            let (peer, network) = (path.peer.spec.name.clone(), &path.network.spec);
-            let (encrypted, mtu) = (network.is_encrypted(), network.mtu.bytes());
+            let peer = path.peer.spec.name.clone();
+            let network = &path.network.spec;
+            let encrypted = network.is_encrypted();
+            let mtu = network.mtu.bytes();
             PathResult { peer, network: network.name.clone(), encrypted, mtu, outcome }
         };
         self.paths.values().map(path_result).collect()

@@ -18,7 +18,8 @@ pub(crate) fn headers_len(address: SocketAddr) -> usize {
 /// Writes the IP header, UDP header and payload into `packet`, which must have room for them. Both addresses must have the same IP version.
 pub(crate) fn write_packet(packet: &mut [u8], from: SocketAddr, to: SocketAddr, payload: &[u8]) {
     let [source, destination] = [from.ip(), to.ip()].map(IpAddr::into);
-    let (length, checksums) = (UDP_HEADER_LEN + payload.len(), ChecksumCapabilities::default());
+    let length = UDP_HEADER_LEN + payload.len();
+    let checksums = ChecksumCapabilities::default();
     let ip = IpRepr::new(source, destination, IpProtocol::Udp, length, HOP_LIMIT);
     ip.emit(&mut *packet, &checksums);
     let mut datagram = UdpPacket::new_unchecked(&mut packet[ip.header_len()..]);

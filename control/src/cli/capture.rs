@@ -36,7 +36,8 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
     if let Some(path) = &arguments.keys {
         write_keys(client, path)?;
     }
-    let (mut blocks, mut reader) = (BlockSplitter::default(), BlockReader::default());
+    let mut blocks = BlockSplitter::default();
+    let mut reader = BlockReader::default();
     let result = client.until_interrupted("/v1/capture", &query_string(arguments), |chunk| {
         blocks.push_chunk(chunk);
         while let Some(block) = blocks.next_block() {
@@ -67,7 +68,8 @@ fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
 
 fn query_string(arguments: &Capture) -> String {
     let Capture { port, filter, write, count, snaplen, buffer, keys: _ } = arguments;
-    let (port, filter) = (query::encode(port), query::encode(&filter.join(" ")));
+    let port = query::encode(port);
+    let filter = query::encode(&filter.join(" "));
     let mut query = format!("port={port}&filter={filter}");
     let snaplen = snaplen.or(write.is_none().then_some(SUMMARY_SNAPLEN));
     let buffer = buffer.as_ref().map(|buffer| buffer.0);
@@ -207,13 +209,16 @@ fn summary_line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
     let padded_len = usize::try_from(frame.original_len.min(MAX_FRAME_LEN)).unwrap_or(0);
     bytes.resize(bytes.len().max(padded_len), 0);
     let summary = FrameSummary { layers: pipelines::packet::parse::parse(&bytes), bytes: &bytes };
-    let (time, length) = (time_of_day(frame.timestamp), frame.original_len);
+    let time = time_of_day(frame.timestamp);
+    let length = frame.original_len;
     format!("{time} {port} {direction}, {length} bytes: {summary}{comments}")
 }
 
 fn time_of_day(since_epoch: Duration) -> String {
-    let (seconds, nanos) = (since_epoch.as_secs() % 86_400, since_epoch.subsec_nanos());
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let seconds = since_epoch.as_secs() % 86_400;
+    let nanos = since_epoch.subsec_nanos();
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     format!("{hours:02}:{minutes:02}:{:02}.{nanos:09}", seconds % 60)
 }
 

@@ -110,7 +110,8 @@ fn query_daemon(
     api: &Path,
     checks: &mut Vec<Check>,
 ) -> Result<Option<(Setup, Daemon)>, client::Error> {
-    let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
+    let client = Client::new(api)?;
+    let check = Check::new("daemon", api.display());
     let input: DoctorInput = serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
     if input.setup.netns != Setup::current_netns() {
         checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));

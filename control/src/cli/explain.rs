@@ -18,7 +18,8 @@ pub(super) fn run(
     connect: impl FnOnce() -> Result<Client, Failure>,
     arguments: Explain,
 ) -> Result<(), Failure> {
-    let (json, config) = (arguments.json, arguments.config.clone());
+    let json = arguments.json;
+    let config = arguments.config.clone();
     let request = build_request(arguments)?;
     let explanation = match config {
         Some(file) => Simulator::planned(&file)?.explain(&request)?,

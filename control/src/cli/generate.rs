@@ -204,7 +204,8 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
         bench.run(&plan, &cancel)
     })?;
     let mut document = Document::new(std::env::args().skip(1));
-    (document.figures, document.seconds) = (run_result.figures(), run_result.seconds);
+    document.figures = run_result.figures();
+    document.seconds = run_result.seconds;
     output.print_report(&document, &run_result)
 }
 
@@ -242,8 +243,8 @@ impl DeviceArgs {
             Some(device) if self.engine != EngineName::Memory => {
                 let is_xdp = self.engine != EngineName::AfPacket;
                 let backend = if is_xdp { SendBackend::AfXdp } else { SendBackend::PacketSocket };
-                let (to, from) =
-                    (open_netns(self.to_netns.as_ref())?, open_netns(self.from_netns.as_ref())?);
+                let to = open_netns(self.to_netns.as_ref())?;
+                let from = open_netns(self.from_netns.as_ref())?;
                 let receiver =
                     self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
                 Bench::between(&pins, (DeviceRef { netns: &to, device }, backend), receiver, source)

@@ -141,7 +141,8 @@ fn describe(client: &Client, guest: &Guest, format: Option<Hypervisor>) -> Resul
     let inspected = client.fetch(&format!("/v1/networks/{network}"))?;
     let NetworkMtu { mtu } =
         serde_json::from_value(inspected).map_err(Failure::version_mismatch)?;
-    let (qemu, libvirt) = (qemu_arguments(guest, mtu), libvirt_interface(guest));
+    let qemu = qemu_arguments(guest, mtu);
+    let libvirt = libvirt_interface(guest);
     match format {
         Some(Hypervisor::Qemu) => print(qemu),
         Some(Hypervisor::Libvirt) => print(libvirt),
@@ -157,7 +158,9 @@ fn describe(client: &Client, guest: &Guest, format: Option<Hypervisor>) -> Resul
 }
 
 fn qemu_arguments(guest: &Guest, mtu: u16) -> String {
-    let (name, tap, queues) = (&guest.port.name, guest.tap(), guest.queues);
+    let name = &guest.port.name;
+    let tap = guest.tap();
+    let queues = guest.queues;
     let mac = guest.port.mac.unwrap_or_default();
     let mut backend = format!("-netdev tap,id=net-{name},ifname={tap},script=no,downscript=no");
     let mut device = format!("-device virtio-net-pci,netdev=net-{name},mac={mac},host_mtu={mtu}");

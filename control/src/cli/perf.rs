@@ -220,7 +220,8 @@ pub(super) fn run_pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
     }
-    let (defaults, bless) = (Options::default(), arguments.bless);
+    let defaults = Options::default();
+    let bless = arguments.bless;
     let report = pipeline::run(&Options {
         workloads: arguments.workloads,
         batches: if arguments.batch.is_empty() { defaults.batches } else { arguments.batch },
@@ -278,7 +279,8 @@ fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let underlay = Link { mtu: Mtu::new(9000), ..Link::unseen() };
     let plan = Inventory::default().plan_over(&desired, &underlay, Duration::ZERO);
     let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
-    let (model, mut peer_paths) = (plan.next.model(), PeerPaths::default());
+    let model = plan.next.model();
+    let mut peer_paths = PeerPaths::default();
     switch::host_network::predict_setup(model, &mut peer_paths);
     Ok(switch::compile::compile_all(model, &peer_paths, seed))
 }
@@ -290,7 +292,8 @@ fn run_benchmark<T>(
     output: &Output,
 ) -> Result<T, Failure> {
     let cancel = cancel_on_signals()?;
-    let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
+    let started = Instant::now();
+    let mut document = Document::new(std::env::args().skip(1));
     let outcome = benchmark(options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();
     output.print_report(&document, &document)?;

@@ -54,7 +54,8 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let mut document = Document::new(std::env::args().skip(1));
     let source = Source::Stream(Box::new(arguments.stream.build_stream(&arguments.devices)?));
     let (result, conditions) = arguments.devices.with_bench(source, |bench| {
-        let (worker, burst) = (None, arguments.burst);
+        let worker = None;
+        let burst = arguments.burst;
         let mut trials = Trials { bench, worker, burst, cancel: &cancel, conditions: None };
         (search.run(&mut trials), trials.conditions)
     })?;

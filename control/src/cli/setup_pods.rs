@@ -41,7 +41,8 @@ impl PodNetwork {
             return Ok(String::new());
         }
         for network in &config.networks {
-            let (name, prefixes) = (&network.name, network.subnets.iter().map(|net| net.prefix));
+            let name = &network.name;
+            let prefixes = network.subnets.iter().map(|net| net.prefix);
             if name == POD_NETWORK {
                 let is_same = network.overlay.is_some()
                     && network.is_encrypted() == self.encrypted

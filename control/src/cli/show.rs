@@ -110,7 +110,8 @@ fn watch(
     let is_terminal = std::io::stdout().is_terminal();
     let mut last_sample: Option<(Instant, Table)> = None;
     loop {
-        let (now, output) = (Instant::now(), render(topic, client.fetch(path)?)?);
+        let now = Instant::now();
+        let output = render(topic, client.fetch(path)?)?;
         let text = match output {
             Shown::Text(text) => text,
             Shown::Counts(table) => {

@@ -28,14 +28,16 @@ pub(super) struct ApiServer {
 impl ApiServer {
     /// Serves the API, on the socket `inherited` from the old process if there is one.
     pub(super) fn start(daemon: Daemon, inherited: Option<OwnedFd>) -> Result<Self, RunError> {
-        let (clients, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
+        let clients = AllowedClients::of_host(&daemon.host().viewers);
+        let path = &daemon.host().api;
         let listener = match inherited {
             Some(socket) => Socket::taken_over(path, socket)?,
             None => Socket::bind(path, Some(&clients))?,
         };
         let socket =
             listener.copy().map_err(|e| RunError::System("duplicating the API socket", e))?;
-        let (daemon, stop) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
+        let daemon = Rc::new(RefCell::new(daemon));
+        let stop = Rc::new(Notify::new());
         let (requests, upgrade_requests) = unbounded_channel();
         let api = Api::new(Rc::clone(&daemon)).with_upgrades(requests);
         let task = spawn_local(api.serve(listener, Rc::clone(&stop)));

@@ -54,7 +54,8 @@ impl CniConfig {
             Err(Unready::NoCluster) => remove_conflist(),
             Err(_) => Ok(()),
         };
-        let (network, had_failed) = (&self.network, self.last_update_failed);
+        let network = &self.network;
+        let had_failed = self.last_update_failed;
         self.last_update_failed = result.is_err();
         match (result, &readiness) {
             (Err(_), _) if had_failed => {}

@@ -96,10 +96,10 @@ impl EventLoop {
     async fn handle_events(&mut self) -> Result<ShutdownMode, SwitchError> {
         let daemon = Rc::clone(&self.api.daemon);
         let shutdown = daemon.borrow().ending();
-        let (mut reconcile, mut housekeeping) =
-            (timer(RECONCILE_INTERVAL), timer(HOUSEKEEPING_INTERVAL));
-        let (igmp_reports, mut snooped_at) =
-            (daemon.borrow().switch().plane.news(), Instant::now());
+        let mut reconcile = timer(RECONCILE_INTERVAL);
+        let mut housekeeping = timer(HOUSEKEEPING_INTERVAL);
+        let igmp_reports = daemon.borrow().switch().plane.news();
+        let mut snooped_at = Instant::now();
         let health_results = daemon.borrow().switch().findings();
         let probe_signal = daemon.borrow().switch().plane.greetings();
         let guest_signal = daemon.borrow().switch().plane.guest_signal();

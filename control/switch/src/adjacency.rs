@@ -178,7 +178,9 @@ impl PeerPaths {
             }
         }
         // Include the peers whose SAs were all removed.
-        self.static_sas.keys().for_each(|&peer| _ = by_peer.entry(peer).or_default());
+        for &peer in self.static_sas.keys() {
+            _ = by_peer.entry(peer).or_default();
+        }
         by_peer.retain(|peer, sas| {
             !self.static_sas.get(peer).is_some_and(|installed| installed.are_of(sas))
         });

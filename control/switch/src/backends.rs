@@ -185,7 +185,8 @@ impl BackendHealth {
 /// The services whose backends may have changed or moved.
 pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let (mut networks, mut backend_services) = (BTreeSet::new(), Vec::new());
+    let mut networks = BTreeSet::new();
+    let mut backend_services = Vec::new();
     for change in changes {
         match change {
             Change::ServiceAdded(service)

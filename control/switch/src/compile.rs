@@ -133,7 +133,8 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
 /// `live`. `paths` must be a [copy with dummy keys](PeerPaths::rehearsal).
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
-    (tables.groups, tables.crowding) = (live.groups.clone(), Arc::clone(&live.crowding));
+    tables.groups = live.groups.clone();
+    tables.crowding = Arc::clone(&live.crowding);
     tables.talkative = Arc::clone(&live.talkative);
     let networks = model.networks.values().filter(|network| network.trunk.is_none());
     for network in networks {
@@ -142,7 +143,9 @@ pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u6
         let services = tables.segment(network.id).and_then(|row| row.services.as_ref());
         if let Some((services, live_services)) = services.zip(live_row.services.as_ref()) {
             let service_pairs = services.all().zip(live_services.all());
-            service_pairs.for_each(|((_, service), (_, live))| service.load_like(live));
+            for ((_, service), (_, live)) in service_pairs {
+                service.load_like(live);
+            }
         }
     }
     tables
@@ -246,7 +249,9 @@ fn remove_network(tables: &mut Tables, network: &Network) {
     let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
     tables.served += u64::from(row.services.is_some() || had_egress && tables.exit.is_some());
     if network.spec.is_on_lan() {
-        (row.gateway, row.host, row.routes) = (None, None, None);
+        row.gateway = None;
+        row.host = None;
+        row.routes = None;
     } else {
         *row = Segment::default();
     }
@@ -414,11 +419,14 @@ fn join_segment(tables: &mut Tables, segment: SegmentId, port: PortId) {
 /// Unchanged memberships keep their snooping state.
 fn set_port(tables: &mut Tables, port: PortId, row: Port) {
     if tables.port(port).role != row.role {
-        let (old_ids, new_ids) = (segments_of(&tables.port(port).role), segments_of(&row.role));
+        let old_ids = segments_of(&tables.port(port).role);
+        let new_ids = segments_of(&row.role);
         for segment in old_ids.into_iter().filter(|segment| !new_ids.contains(segment)) {
             leave_segment(tables, segment, port);
         }
-        new_ids.into_iter().for_each(|segment| join_segment(tables, segment, port));
+        for segment in new_ids {
+            join_segment(tables, segment, port);
+        }
     }
     *tables.ports.row_mut(port.index()) = row;
 }

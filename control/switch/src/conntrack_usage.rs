@@ -83,7 +83,8 @@ impl ConntrackUsage {
         all_ports: &Ports,
     ) -> Result<(), SwitchError> {
         let [created, flows_created] = plane.entries_created();
-        let (tables, now) = (plane.tables(), plane.now().tick());
+        let tables = plane.tables();
+        let now = plane.now().tick();
         let client_of = |entry: &Connection| tables.client_of(entry);
         let clients = self.top_client.over_quota(plane.connections(), created, now, client_of);
         let port_of = |entry: &Connection| PortId(entry.segment.0);

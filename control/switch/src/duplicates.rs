@@ -172,7 +172,9 @@ impl Warnings {
                 "more duplicate MAC warnings suppressed: see `heddle show duplicates`"
             );
         }
-        (self.interval_start, self.logged_count, self.suppressed_count) = (now, 0, 0);
+        self.interval_start = now;
+        self.logged_count = 0;
+        self.suppressed_count = 0;
     }
 }
 

@@ -12,7 +12,9 @@ use crate::{Switch, SwitchError};
 impl Switch {
     /// Restores the path MTUs and the IVs of static keys from the old process.
     pub fn remember(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
-        mtus.iter().for_each(|(peer, mtu)| self.peers.paths.set_mtu(PortId(*peer), *mtu));
+        for (peer, mtu) in mtus.iter() {
+            self.peers.paths.set_mtu(PortId(*peer), *mtu);
+        }
         let is_outbound = |sa: &&HandoffSa| sa.direction() == Direction::Outbound;
         let static_sas = associations.iter().filter(|sa| sa.is_given).filter(is_outbound);
         let ivs = static_sas.filter_map(|sa| {

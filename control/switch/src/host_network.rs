@@ -132,7 +132,9 @@ impl HostNetwork {
         }
         for change in changes {
             if let Change::EndpointAdded(new) | Change::EndpointChanged { new, .. } = change {
-                new.addresses.iter().for_each(|net| self.host.reuse_address(net.addr()));
+                for net in &new.addresses {
+                    self.host.reuse_address(net.addr());
+                }
             }
         }
     }
@@ -164,7 +166,8 @@ impl Switch {
 
     pub(crate) fn host_updater(&mut self) -> HostUpdater<'_> {
         let Self { host_network, plane, ports, peers, inventory, .. } = self;
-        let (paths, model) = (&mut peers.paths, inventory.model());
+        let paths = &mut peers.paths;
+        let model = inventory.model();
         HostUpdater { host_network, plane, ports, paths, model }
     }
 }
@@ -232,7 +235,8 @@ impl HostUpdater<'_> {
         let model = self.model;
         let devices @ HostDevices { has_shared_link: has_devices, uses_xdp, .. } =
             self.host_devices();
-        let (settings, routes) = (&self.host_network.settings, self.host_network.routes());
+        let settings = &self.host_network.settings;
+        let routes = self.host_network.routes();
         let desired = desired_setup(model, settings, routes, |port| self.has_device(port));
         let setup = desired.map(|mut setup| {
             setup.exempt = self.ports.reservations.conflicting_sockets();
@@ -249,7 +253,8 @@ impl HostUpdater<'_> {
 
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.
     pub(crate) fn maintain(&mut self) -> Result<(), SwitchError> {
-        let (now, model) = (Instant::now(), self.model);
+        let now = Instant::now();
+        let model = self.model;
         self.host_network.warn_of_shared_link(model);
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(model);
         if is_rerouted {

@@ -80,7 +80,9 @@ impl Isolation {
     }
 
     pub(crate) fn set_ports(&mut self, model: &Model) {
-        self.namespaces.values_mut().for_each(|namespace| namespace.ports.clear());
+        for namespace in self.namespaces.values_mut() {
+            namespace.ports.clear();
+        }
         // A guest's TAP gets its filter when it is created.
         for port in model.endpoints.values().filter(|port| model.guest(&port.spec.name).is_none()) {
             if let Device::Existing { netns, name, .. } = &port.spec.device {

@@ -41,7 +41,9 @@ impl Switch {
         }
         if states != self.peers.paths.links {
             let mut changes = std::mem::replace(&mut self.peers.paths.links, states.clone());
-            changes.values_mut().for_each(|state| *state = LinkState::default());
+            for state in changes.values_mut() {
+                *state = LinkState::default();
+            }
             changes.extend(states);
             let mut tables = (*self.plane.tables()).clone();
             compile::mark_links(&mut tables, model, &changes);

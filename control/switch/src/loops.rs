@@ -121,7 +121,9 @@ impl Loops {
         let is_new = self.blocked.insert(port.to_owned(), blocked).is_none();
         if is_new {
             tracing::warn!(port, other_port, "blocked: the two ports form a loop");
-            ends.into_iter().for_each(|id| plane.mac_table.schedule_flush(id));
+            for id in ends {
+                plane.mac_table.schedule_flush(id);
+            }
         }
         Some(is_new)
     }

@@ -77,7 +77,9 @@ fn snooped_networks(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
         add_port(endpoint.segment, endpoint.id, PortKind::Endpoint);
     }
     for peer in model.peers.values() {
-        peer.segments.iter().for_each(|segment| add_port(*segment, peer.id, PortKind::Peer));
+        for segment in &peer.segments {
+            add_port(*segment, peer.id, PortKind::Peer);
+        }
     }
     networks
 }

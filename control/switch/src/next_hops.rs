@@ -50,7 +50,9 @@ impl NextHopTracker {
             tracing::warn!(%error, "cannot resolve next hops");
             (false, Vec::new())
         });
-        changes.iter().for_each(|(peer, route)| self.record_route(*peer, route));
+        for (peer, route) in changes.iter() {
+            self.record_route(*peer, route);
+        }
         if !port.is_raw() && self.xdp_unreachable_peer(model).is_some() {
             return leave_to_sockets(paths);
         }
@@ -60,7 +62,9 @@ impl NextHopTracker {
         let is_reset = has_started || paths.are_of_sockets();
         if is_reset {
             paths.forget_hops();
-            self.routes.iter().for_each(|(peer, route)| paths.set(*peer, route.clone()));
+            for (peer, route) in &self.routes {
+                paths.set(*peer, route.clone());
+            }
         }
         let peers = changes.iter().map(|(peer, _)| *peer).collect();
         for (peer, route) in changes {
@@ -172,7 +176,8 @@ pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer>
 
 fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
     let Some(spec) = peer_by_port(model, peer) else { return };
-    let (peer, address) = (&spec.name, spec.address);
+    let peer = &spec.name;
+    let address = spec.address;
     match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),
         Err(NextHopError::Nowhere(netlink::route::NoRoute::NoRoute)) => {

@@ -64,8 +64,8 @@ impl Switch {
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();
         let plan = self.inventory.judge(&closed, |_, _| Some(false));
         self.carry_out_if_any(plan)?;
-        let (tables, reopened) =
-            (self.plane.tables(), names.iter().map(|name| (name.clone(), None)));
+        let tables = self.plane.tables();
+        let reopened = names.iter().map(|name| (name.clone(), None));
         let next_tables =
             compile::close_lost_ports(&tables, self.inventory.model(), &reopened.collect());
         if next_tables.served != tables.served {

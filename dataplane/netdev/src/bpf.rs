@@ -85,7 +85,8 @@ impl Object {
         let mut elf = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
         // Skip data sections, where clang leaves unused initialisers (`.rodata`). Programs that read global data then fail to relocate.
         elf.maps.retain(|_, map| map.data().is_empty());
-        let (definitions, mut maps) = (std::mem::take(&mut elf.maps), HashMap::new());
+        let definitions = std::mem::take(&mut elf.maps);
+        let mut maps = HashMap::new();
         for (name, map) in &definitions {
             let shape = [
                 map.map_type(),
@@ -132,8 +133,10 @@ impl Object {
         let mut attributes = ZEROED_ATTRS;
         // SAFETY: all zeroes are valid for every member of the union.
         let load_attrs = unsafe { &mut attributes.__bindgen_anon_3 };
-        (load_attrs.prog_type, load_attrs.prog_flags) = (kind as u32, flags);
-        (load_attrs.expected_attach_type, load_attrs.prog_name) = (attach_type, object_name(name));
+        load_attrs.prog_type = kind as u32;
+        load_attrs.prog_flags = flags;
+        load_attrs.expected_attach_type = attach_type;
+        load_attrs.prog_name = object_name(name);
         load_attrs.insns = address_of(code.as_ptr());
         load_attrs.insn_cnt = code.len().try_into().unwrap_or(0);
         load_attrs.license = address_of(c"Dual MIT/GPL".as_ptr());
@@ -167,9 +170,11 @@ pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
 /// A map's type, key size, value size, capacity and flags. Fails with `EINVAL` if the descriptor is not a BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // `info` receives the first six words of `struct bpf_map_info`.
-    let (mut attributes, mut info) = (ZEROED_ATTRS, [0_u32; 6]);
+    let mut attributes = ZEROED_ATTRS;
+    let mut info = [0_u32; 6];
     attributes.info.bpf_fd = raw_fd(map);
-    (attributes.info.info, attributes.info.info_len) = (address_of(info.as_mut_ptr()), 24);
+    attributes.info.info = address_of(info.as_mut_ptr());
+    attributes.info.info_len = 24;
     // SAFETY: the kernel writes at most that many bytes of `info`.
     unsafe { bpf_syscall(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     let [kind, _id, key, value, entries, flags] = info;
@@ -182,7 +187,8 @@ pub fn set_program(
     index: u32,
     program: Option<BorrowedFd<'_>>,
 ) -> Result<(), Errno> {
-    let (mut attributes, value) = (ZEROED_ATTRS, program.map(raw_fd));
+    let mut attributes = ZEROED_ATTRS;
+    let value = program.map(raw_fd);
     attributes.__bindgen_anon_2.map_fd = raw_fd(array);
     attributes.__bindgen_anon_2.key = address_of(&raw const index);
     attributes.__bindgen_anon_2.__bindgen_anon_1.value =
@@ -197,7 +203,8 @@ pub fn set_program(
 
 /// Pins a map or a program on a BPF file system.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
-    let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
+    let mut attributes = ZEROED_ATTRS;
+    let path = path.into_c_str()?;
     attributes.__bindgen_anon_4.pathname = address_of(path.as_ptr());
     attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
     // SAFETY: the path outlives the call.
@@ -206,7 +213,8 @@ pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
 
 /// Opens a pinned map.
 pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
-    let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
+    let mut attributes = ZEROED_ATTRS;
+    let path = path.into_c_str()?;
     attributes.__bindgen_anon_4.pathname = address_of(path.as_ptr());
     // SAFETY: the path outlives the call, which returns a new descriptor.
     unsafe { bpf_new_fd(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
@@ -231,11 +239,12 @@ pub(crate) fn link_sk_lookup(
 /// # Errors
 /// `EINVAL` before Linux 6.6, and `ENOSPC` if the device has several such programs.
 pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno> {
-    let (mut attributes, mut id) = (ZEROED_ATTRS, 0_u32);
+    let mut attributes = ZEROED_ATTRS;
+    let mut id = 0_u32;
     attributes.query.__bindgen_anon_1.target_ifindex = index;
     attributes.query.attach_type = BPF_TCX_INGRESS as u32;
-    (attributes.query.prog_ids, attributes.query.__bindgen_anon_2.count) =
-        (address_of(&raw mut id), 1);
+    attributes.query.prog_ids = address_of(&raw mut id);
+    attributes.query.__bindgen_anon_2.count = 1;
     // SAFETY: the kernel writes at most one ID.
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
     attributes = ZEROED_ATTRS;
@@ -247,11 +256,11 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     // SAFETY: all zeroes are valid for every member of the union.
     let attach_attrs = unsafe { &mut attributes.__bindgen_anon_5 };
     attach_attrs.__bindgen_anon_1.target_ifindex = index;
-    (attach_attrs.attach_bpf_fd, attach_attrs.attach_type) =
-        (raw_fd(program), BPF_TCX_INGRESS as u32);
+    attach_attrs.attach_bpf_fd = raw_fd(program);
+    attach_attrs.attach_type = BPF_TCX_INGRESS as u32;
     if let Some(old) = &old_program {
-        (attach_attrs.attach_flags, attach_attrs.replace_bpf_fd) =
-            (BPF_F_REPLACE, raw_fd(old.as_fd()));
+        attach_attrs.attach_flags = BPF_F_REPLACE;
+        attach_attrs.replace_bpf_fd = raw_fd(old.as_fd());
     }
     // SAFETY: the attributes hold no address.
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
@@ -263,15 +272,18 @@ pub fn test_run(
     index: u32,
     frame: &[u8],
 ) -> Result<(u32, Vec<u8>), Errno> {
-    let (mut attributes, mut output) = (ZEROED_ATTRS, vec![0; frame.len()]);
+    let mut attributes = ZEROED_ATTRS;
+    let mut output = vec![0; frame.len()];
     // The program's context: the fields of `struct __sk_buff` up to and including `ifindex`.
     let sk_buff = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, index];
-    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (address_of(sk_buff.as_ptr()), 44);
+    attributes.test.ctx_in = address_of(sk_buff.as_ptr());
+    attributes.test.ctx_size_in = 44;
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
     attributes.test.prog_fd = raw_fd(program);
-    (attributes.test.data_in, attributes.test.data_size_in) = (address_of(frame.as_ptr()), length);
-    (attributes.test.data_out, attributes.test.data_size_out) =
-        (address_of(output.as_mut_ptr()), length);
+    attributes.test.data_in = address_of(frame.as_ptr());
+    attributes.test.data_size_in = length;
+    attributes.test.data_out = address_of(output.as_mut_ptr());
+    attributes.test.data_size_out = length;
     // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes the result.
     unsafe {
         bpf_syscall(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes)
@@ -292,7 +304,8 @@ unsafe fn bpf_new_fd(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<Owne
 /// # Safety
 /// The addresses in `attributes` must be valid for what `command` does with them.
 unsafe fn bpf_syscall(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<i32, Errno> {
-    let (pointer, size) = (&raw mut *attributes, size_of::<bpf_attr>());
+    let pointer = &raw mut *attributes;
+    let size = size_of::<bpf_attr>();
     // SAFETY: the size is that of the attributes; the caller guarantees their contents.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command as u32, pointer, size) };
     i32::try_from(result).ok().filter(|result| *result >= 0).ok_or_else(crate::sockopt::last_error)

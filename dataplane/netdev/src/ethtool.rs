@@ -186,7 +186,9 @@ pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
 pub fn set_queues(device: &str, queues: Queues) -> Result<(), Error> {
     let request = Request::new(device)?;
     let mut words = read_channels(&request)?;
-    (words[0], words[5], words[6]) = (ETHTOOL_SCHANNELS, queues.receive, queues.send);
+    words[0] = ETHTOOL_SCHANNELS;
+    words[5] = queues.receive;
+    words[6] = queues.send;
     request.ioctl_command("set the queues of", &mut words)
 }
 

@@ -70,7 +70,8 @@ pub fn attach(
     macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let (endpoints, devices) = (macs.to_vec(), devices.to_vec());
+    let endpoints = macs.to_vec();
+    let devices = devices.to_vec();
     Members { parent, endpoints, devices, ..Members::default() }.attach(netlink, handle)
 }
 

@@ -44,7 +44,8 @@ impl Redirect {
         udp: BorrowedFd<'_>,
         tcp: BorrowedFd<'_>,
     ) -> io::Result<Self> {
-        let (ip, port) = (u32::from_ne_bytes(address.ip().octets()), address.port().into());
+        let ip = u32::from_ne_bytes(address.ip().octets());
+        let port = address.port().into();
         let sockets = [(UDP, udp), (TCP, tcp)]
             .map(|(protocol, socket)| ([ip, port, protocol.into()], socket.as_raw_fd()));
         let program = Object::with_entries(BPF_OBJECT, &sockets)?.load("heddle_lookup", &[]);

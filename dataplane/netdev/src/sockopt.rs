@@ -91,7 +91,8 @@ pub unsafe fn set<T>(
     option: c_int,
     value: &T,
 ) -> Result<(), Errno> {
-    let (fd, pointer) = (socket.as_fd().as_raw_fd(), (&raw const *value).cast());
+    let fd = socket.as_fd().as_raw_fd();
+    let pointer = (&raw const *value).cast();
     // SAFETY: the kernel reads at most the length that it is given, which is that of `value`.
     check_result(unsafe { libc::setsockopt(fd, level, option, pointer, length_of(value)) })
 }
@@ -106,7 +107,8 @@ pub unsafe fn get<T>(
     option: c_int,
     value: &mut T,
 ) -> Result<(), Errno> {
-    let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(value));
+    let fd = socket.as_fd().as_raw_fd();
+    let mut len = length_of(value);
     let pointer = (&raw mut *value).cast();
     // SAFETY: the kernel writes at most `len` bytes, which are `value`'s.
     check_result(unsafe { libc::getsockopt(fd, level, option, pointer, &raw mut len) })

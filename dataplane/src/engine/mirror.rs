@@ -54,7 +54,8 @@ impl QueueMirror {
         // Set the copy's ingress port to the mirror destination, as for a reply, so that the destination's ACLs do not filter it.
         let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..length])?;
         if length == data.len() {
-            (copy.offload, copy.layers) = (packet.offload, layers);
+            copy.offload = packet.offload;
+            copy.layers = layers;
         } else {
             // A truncated copy cannot be checksummed or segmented, so clear its pending offloads.
             copy.offload = Offload::PLAIN;

@@ -75,7 +75,8 @@ impl<P: Pipeline> Engine<P> {
             if segments.len() == SEGMENTS_PER_SEND || small.min(runs) == 0 {
                 self.send_all::<T>(egress, &mut segments);
             }
-            let (in_port, len) = (packet.in_port, plan.segment_len());
+            let in_port = packet.in_port;
+            let len = plan.segment_len();
             let result = self.allocate_with_retry(|pool| Packet::with_room(pool, in_port, len));
             let mut segment = match result {
                 Ok(segment) => segment,
@@ -111,7 +112,8 @@ impl<P: Pipeline> Engine<P> {
     #[cold]
     #[inline(never)]
     pub(super) fn replicate<T: Trace>(&mut self, flood: (SegmentId, List), packet: Packet) {
-        let (mut last, mut copies) = (None, 0);
+        let mut last = None;
+        let mut copies = 0;
         for index in 0..self.pipeline.copies(flood) {
             let Some(egress) = self.pipeline.copy(flood, index, &packet) else { continue };
             if let Some(previous) = last.replace(egress) {

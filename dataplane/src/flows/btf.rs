@@ -52,7 +52,9 @@ impl<'b> Btf<'b> {
     }
 
     fn find_member(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
-        matches!(parent.kind, KIND_STRUCT | KIND_UNION).then_some(())?;
+        if !matches!(parent.kind, KIND_STRUCT | KIND_UNION) {
+            return None;
+        }
         parent.trailer.as_chunks::<12>().0.iter().find_map(|bytes| {
             let [name, id, offset]: [u32; 3] = zerocopy::transmute!(*bytes);
             let inner_offset = match name {
@@ -72,7 +74,8 @@ impl<'b> Btf<'b> {
 
 fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
     let ([name_offset, info, _], rest) = <[u32; 3]>::read_from_prefix(bytes).ok()?;
-    let (kind, count) = (info >> 24 & 0x7f, info & 0xff_ffff);
+    let kind = info >> 24 & 0x7f;
+    let count = info & 0xff_ffff;
     let data_words = match kind {
         // BTF kinds without further data: PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG.
         2 | 7..=12 | 16 | 18 => 0,

@@ -243,7 +243,9 @@ impl Segment {
             let l4 = payload_at(ipv4::HEADER_LEN, header.total_length.get().into())?;
             let is_plain_ipv4 = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
             let has_valid_checksum = Sum::of(header.as_bytes()).is_right();
-            (is_plain_ipv4 && has_valid_checksum && !header.is_fragment()).then_some(())?;
+            if !is_plain_ipv4 || !has_valid_checksum || header.is_fragment() {
+                return None;
+            }
             addresses[0][..4].copy_from_slice(&header.source_address);
             addresses[1][..4].copy_from_slice(&header.destination_address);
             (header.protocol, header.type_of_service, header.time_to_live, l4)
@@ -257,7 +259,9 @@ impl Segment {
             _ => return None,
         };
         let (ports, _) = FromBytes::read_from_prefix(transport).ok()?;
-        let (tag, is_v6, dscp) = (*tag, is_v6.into(), class >> 2);
+        let tag = *tag;
+        let is_v6 = is_v6.into();
+        let dscp = class >> 2;
         let fields = Fields {
             device,
             ports,

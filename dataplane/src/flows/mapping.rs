@@ -22,7 +22,8 @@ unsafe impl<T: Atomics> Sync for Mapping<T> {}
 
 impl<T: Atomics> Mapping<T> {
     pub(super) fn new(array: BorrowedFd<'_>) -> io::Result<Self> {
-        let (bytes, protection) = (size_of::<T>(), ProtFlags::READ | ProtFlags::WRITE);
+        let bytes = size_of::<T>();
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
         // refuses one that is longer than the array.
         let base = unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, array, 0) }?;

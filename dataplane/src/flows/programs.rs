@@ -213,7 +213,8 @@ impl Programs {
 
     /// Attaches a program to a device, in place of an earlier process's.
     pub fn attach(&self, netlink: &mut Netlink, index: u32, hook: Hook) -> Result<(), Error> {
-        let (program, is_ingress) = (self.program(hook.program_name())?, hook != Hook::HostLink);
+        let program = self.program(hook.program_name())?;
+        let is_ingress = hook != Hook::HostLink;
         Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program_name())?)
     }
 

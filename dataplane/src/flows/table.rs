@@ -222,7 +222,8 @@ impl Table {
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared.seed.load(Relaxed);
         let hash_of = |fields: Fields| hash_words(seed, fields.any_ports());
-        let (any_ports, unmarked) = (hash_of(*fields), fields.without_dscp());
+        let any_ports = hash_of(*fields);
+        let unmarked = fields.without_dscp();
         let hash_without_dscp = if unmarked == *fields { any_ports } else { hash_of(unmarked) };
         let backlog_row = fields.device.0 as usize % BACKLOG_ROWS;
         FlowHash {
@@ -263,8 +264,8 @@ impl Table {
     /// Installs the reverse flow for a SYN that is about to be sent. The flow stays inactive until the SYN-ACK arrives, which is then
     /// recorded as an [event](Events::follows_syn_ack) of the `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
-        let (hash, request_slot) =
-            (self.bucket_hash(&decision.matched), [request.index as u64, request.tag_value]);
+        let hash = self.bucket_hash(&decision.matched);
+        let request_slot = [request.index as u64, request.tag_value];
         self.insert_with(decision, hash, Admission::WithSynAck as u64, flags, request_slot)
     }
 
@@ -485,7 +486,9 @@ impl<'t> Entry<'t> {
     #[inline]
     pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
         let event_bits = &self.slot.events;
-        (event_bits.load(Acquire) & EVENT_MASK != 0).then_some(())?;
+        if event_bits.load(Acquire) & EVENT_MASK == 0 {
+            return None;
+        }
         let events = event_bits.fetch_and(!(EVENT_DATA | EVENT_FIN), Acquire);
         let [has_data, has_fin, follows_syn_ack] =
             [EVENT_DATA, EVENT_FIN, EVENT_SYN_ACK].map(|bit| events & bit != 0);

@@ -91,7 +91,8 @@ impl Arena {
         if geometry.small == 0 || geometry.runs == 0 {
             return Err(ArenaError::Empty(geometry));
         }
-        let (bytes, huge_flags) = (geometry.bytes(), MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB);
+        let bytes = geometry.bytes();
+        let huge_flags = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
         let arena = Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE_BYTES), huge_flags)
             .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()));
         let arena = Arc::new(arena?);
@@ -218,7 +219,8 @@ impl Arena {
 
     fn map_file(geometry: Geometry, bytes: usize, memfd: OwnedFd) -> Result<Self, ArenaError> {
         let to_error = |step| move |source| ArenaError::System { bytes, step, source };
-        let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED);
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED;
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
         let base =
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, flags, &memfd, 0) }

@@ -217,7 +217,8 @@ impl Packet {
     /// The writable buffer from the packet's first byte to the buffer's end. Fill it, then call [`Packet::set_len`].
     #[inline(always)]
     pub fn room(&mut self) -> &mut [u8] {
-        let (start, capacity) = (usize::from(self.start), self.capacity());
+        let start = usize::from(self.start);
+        let capacity = self.capacity();
         // SAFETY: `start + capacity` is the slot's end.
         unsafe { self.frame.slice_unchecked_mut(start, capacity) }
     }

@@ -97,7 +97,8 @@ impl Pool {
                 continue;
             }
             if let Ok(chunk) = self.return_receivers[index].read_chunk(returned) {
-                let (small, runs) = (&mut self.free_small, &mut self.free_large);
+                let small = &mut self.free_small;
+                let runs = &mut self.free_large;
                 chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }
         }
@@ -112,14 +113,16 @@ impl Pool {
 
     /// Takes over this pool's frames from the old process of a hot restart.
     pub fn take_over(&mut self, ledger: &Ledger, reclaim: Reclaim) {
-        let (small, runs) = (&mut self.free_small, &mut self.free_large);
+        let small = &mut self.free_small;
+        let runs = &mut self.free_large;
         ledger.take(self.owner, reclaim, |frame| push_free(small, runs, frame));
     }
 
     /// Copies `packet` into the smallest buffer that holds it. Fails with a drop reason if there is no such buffer.
     pub fn duplicate(&mut self, packet: &Packet) -> Result<Packet, Reason> {
         let mut copy = Packet::holding(self, packet.in_port, packet.data())?;
-        (copy.offload, copy.layers) = (packet.offload, packet.layers);
+        copy.offload = packet.offload;
+        copy.layers = packet.layers;
         Ok(copy)
     }
 

@@ -67,7 +67,8 @@ fn shifted_by_push(layers: Layers) -> Layers {
 /// The header offsets after a VLAN tag was removed. Zero offsets, which mean absent headers, stay zero.
 #[inline(always)]
 fn shifted_by_pull(layers: Layers) -> Layers {
-    let (l3, l4) = (layers.l3.saturating_sub(TAG_LEN_U8), layers.l4.saturating_sub(TAG_LEN_U8));
+    let l3 = layers.l3.saturating_sub(TAG_LEN_U8);
+    let l4 = layers.l4.saturating_sub(TAG_LEN_U8);
     Layers { l3, l4, ..layers }
 }
 

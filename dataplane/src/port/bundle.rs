@@ -56,7 +56,9 @@ impl Bundle {
         budget: usize,
         mut receive: impl FnMut(&mut dyn Port, &mut Vec<Packet>, usize) -> ReceiveStatus,
     ) -> ReceiveStatus {
-        let (old_len, start, count) = (batch.len(), self.next_queue, self.queues.len());
+        let old_len = batch.len();
+        let start = self.next_queue;
+        let count = self.queues.len();
         self.next_queue = (start + 1) % count;
         let mut status = ReceiveStatus::Gone;
         for index in (start..count).chain(0..start) {

@@ -116,8 +116,10 @@ impl Limited {
     /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let is_always_polled = port.readiness().is_empty() && !port.is_transmit_only();
-        let (deadline, scratch_batch) = (None, Vec::with_capacity(MAX_QUEUED));
-        let (rx_queue, tx_queue) = (DelayQueue::new(), DelayQueue::new());
+        let deadline = None;
+        let scratch_batch = Vec::with_capacity(MAX_QUEUED);
+        let rx_queue = DelayQueue::new();
+        let tx_queue = DelayQueue::new();
         Self {
             port,
             limits,
@@ -185,7 +187,8 @@ impl Port for Limited {
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
-        let (meter, queue) = (&self.limits.received, &mut self.rx_queue.0);
+        let meter = &self.limits.received;
+        let queue = &mut self.rx_queue.0;
         drain_each(&mut scratch, |packet| match meter.reserve(wire_size(&packet), now) {
             Some(departure) => queue.push_back((departure, packet)),
             None => {
@@ -205,7 +208,8 @@ impl Port for Limited {
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let now = Nanos::from(self.origin.elapsed());
         let mut refused = Refused::default();
-        let (meter, queue) = (&self.limits.transmitted, &mut self.tx_queue);
+        let meter = &self.limits.transmitted;
+        let queue = &mut self.tx_queue;
         queue.apply_rate_change(meter);
         let mut due_packets = std::mem::take(&mut self.scratch_batch);
         drain_each(packets, |packet| {

@@ -47,16 +47,19 @@ pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     for ((name, control), vectors) in names_and_cmsgs.iter_mut().zip(vectors) {
         let mut message = EMPTY_MMSGHDR;
         let header = &mut message.msg_hdr;
-        (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
+        header.msg_iov = vectors.as_mut_ptr().cast();
+        header.msg_iovlen = vectors.len();
         if size_of::<Name>() > 0 {
-            (header.msg_namelen, header.msg_name) = (length_of(name), (&raw mut *name).cast());
+            header.msg_namelen = length_of(name);
+            header.msg_name = (&raw mut *name).cast();
         }
         header.msg_control = control.bytes.as_mut_ptr().cast();
         header.msg_controllen = control.bytes.len();
         messages.push(message);
         vlen += 1;
     }
-    let (fd, flags) = (socket.as_raw_fd(), flags | libc::MSG_DONTWAIT);
+    let fd = socket.as_raw_fd();
+    let flags = flags | libc::MSG_DONTWAIT;
     // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; names and control buffers
     // have their stated lengths and take any bytes; `vlen` messages are filled in; all outlive the
     // call.
@@ -91,7 +94,8 @@ pub(super) fn send<'a>(
         // Casting to mutable pointers is harmless: the kernel only reads these buffers, and ignores the pointers of empty ones.
         header.msg_name = destination.as_ptr().cast_mut().cast();
         header.msg_namelen = socklen_t::try_from(destination.len()).map_err(|_| Errno::INVAL)?;
-        (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len());
+        header.msg_iov = slices.as_ptr().cast_mut().cast();
+        header.msg_iovlen = slices.len();
         header.msg_control = control.bytes.as_ptr().cast_mut().cast();
         header.msg_controllen = control.len;
         messages.push(message);

@@ -105,8 +105,11 @@ impl ScatterBuffer {
         let (header, head) =
             Header::read_from_prefix(self.small_buf.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
-        big_tcp::is_big_tcp(head, len, offload.gso).then_some(())?;
-        let (small_len, large) = (head.len(), self.large_buf.room());
+        if !big_tcp::is_big_tcp(head, len, offload.gso) {
+            return None;
+        }
+        let small_len = head.len();
+        let large = self.large_buf.room();
         big_buffer[..small_len].copy_from_slice(head);
         big_buffer[small_len..large.len()].copy_from_slice(&large[small_len..]);
         Some((big_buffer.get(..len)?, offload))

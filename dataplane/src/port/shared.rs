@@ -75,7 +75,8 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
 
     /// The unicast port's descriptors, then the multicast port's. A hot restart can hand the queue off only if both ports have some.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        let (unicast, groups) = (self.unicast.descriptors(), self.multicast.descriptors());
+        let unicast = self.unicast.descriptors();
+        let groups = self.multicast.descriptors();
         if unicast.is_empty() || groups.is_empty() {
             Vec::new()
         } else {

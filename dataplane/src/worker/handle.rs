@@ -175,7 +175,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         lent: &Arc<Lent>,
         reclaim: Reclaim,
     ) -> Result<(), WorkerError> {
-        let (ledger, lent) = (Arc::clone(ledger), Arc::clone(lent));
+        let ledger = Arc::clone(ledger);
+        let lent = Arc::clone(lent);
         self.ask(move |worker| {
             worker.engine.resume(&ledger, &lent, reclaim);
             worker.pause_state = PauseState::Running;
@@ -196,7 +197,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 
     /// Returns a function that wraps a detached queue in a guard, which closes the queue on the thread that drops it.
     fn deferred_close(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
-        let (commands, doorbell) = (self.commands.clone(), Arc::clone(&self.doorbell));
+        let commands = self.commands.clone();
+        let doorbell = Arc::clone(&self.doorbell);
         move |queue| DetachedQueue { queue: Some(queue), commands, doorbell }
     }
 }

@@ -76,7 +76,8 @@ pub(super) struct Polling {
 
 impl Polling {
     pub(super) fn new(linger: Duration) -> Self {
-        let (poll_time_ns, last_batch) = (Nanos::from(linger).0, (PortId(0), Nanos(0)));
+        let poll_time_ns = Nanos::from(linger).0;
+        let last_batch = (PortId(0), Nanos(0));
         Self {
             poll_time_ns,
             ports_alternate: false,

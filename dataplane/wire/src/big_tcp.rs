@@ -62,8 +62,8 @@ impl<'f> BigPacket<'f> {
             },
             _ => return None,
         };
-        let (l2_l3_headers, l4) =
-            (frame.get(..L3_OFFSET + ip_len)?, L3_OFFSET + ip_len + jumbo_len);
+        let l2_l3_headers = frame.get(..L3_OFFSET + ip_len)?;
+        let l4 = L3_OFFSET + ip_len + jumbo_len;
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
         let (tcp_header, payload) = frame[l4..].split_at_checked(header.length()?)?;
         let is_valid = offload.checksum == Checksum::Partial
@@ -106,7 +106,8 @@ impl Part<'_> {
         headers.copy_from_slice(l2_l3_headers);
         l4[..tcp_header.len()].copy_from_slice(tcp_header);
         l4[tcp_header.len()..].copy_from_slice(self.payload);
-        let (ip, l4_len) = (&mut headers[L3_OFFSET..], u16::try_from(l4.len()).ok()?);
+        let ip = &mut headers[L3_OFFSET..];
+        let l4_len = u16::try_from(l4.len()).ok()?;
         let pseudo_sum = if offload.gso == Gso::Tcp4 {
             let total_len = l4_len.checked_add(ip.len().try_into().ok()?)?;
             let prior_segments =

@@ -75,7 +75,8 @@ pub fn complete(frame: &mut [u8], offload: &mut Offload) -> Result<(), OutOfFram
         .ok_or(OutOfFrame { start, offset, length })?;
     let checksum = if offset == udp::CHECKSUM_OFFSET { sum.udp_checksum() } else { sum.checksum() };
     *csum_field = checksum.to_bytes();
-    (offload.csum_start, offload.csum_offset) = (0, 0);
+    offload.csum_start = 0;
+    offload.csum_offset = 0;
     offload.checksum = Checksum::Verified;
     Ok(())
 }

@@ -112,7 +112,8 @@ impl Run {
         let free_space = merged.get_mut(self.frame_len()..).unwrap_or_default();
         let copy_and_verify = |next: &Segment| {
             let Layers { l4, end, protocol, .. } = next.layers;
-            let (header, payload) = (&frame[l4..next.payload_at], &frame[next.payload_at..end]);
+            let header = &frame[l4..next.payload_at];
+            let payload = &frame[next.payload_at..end];
             let sum = checksum::pseudo_sum(frame, &next.layers, to_u16(end - l4));
             protocol == protocol::TCP
                 && payload.len() <= free_space.len()
@@ -376,7 +377,9 @@ fn equal_except<H: crate::HeaderLayout + PartialEq>(
 
 #[inline(always)]
 fn masked_ipv4(header: &ipv4::Header) -> ipv4::Header {
-    let (total_length, identification, header_checksum) = (U16::ZERO, U16::ZERO, U16::ZERO);
+    let total_length = U16::ZERO;
+    let identification = U16::ZERO;
+    let header_checksum = U16::ZERO;
     ipv4::Header { total_length, identification, header_checksum, ..*header }
 }
 

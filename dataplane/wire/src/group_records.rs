@@ -76,7 +76,8 @@ struct GroupRecord<const OCTETS: usize> {
 
 /// Decodes an 8-bit time code, which is floating-point from 128 on (RFC 3376, 4.1.1).
 pub(super) fn decode_time(code: u8) -> u32 {
-    let (exponent, mantissa) = (code >> 4 & 7, code & 0xf);
+    let exponent = code >> 4 & 7;
+    let mantissa = code & 0xf;
     match code {
         ..128 => code.into(),
         _ => u32::from(mantissa | 0x10) << (exponent + 3),
@@ -107,14 +108,18 @@ pub(super) fn build_report<const OCTETS: usize>(
     records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
     is_change: bool,
 ) -> Vec<u8> {
-    let (mut body, mut count) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut count = 0;
     for (interest, group) in records {
-        let (kind, source_count) = (record_kind(interest, is_change), U16::ZERO);
+        let kind = record_kind(interest, is_change);
+        let source_count = U16::ZERO;
         let record = GroupRecord { kind, aux_words: 0, source_count, group };
         body.extend_from_slice(record.as_bytes());
         count += 1;
     }
-    let (checksum, reserved2, record_count) = (U16::ZERO, U16::ZERO, U16::new(count));
+    let checksum = U16::ZERO;
+    let reserved2 = U16::ZERO;
+    let record_count = U16::new(count);
     let report = Report { kind, reserved: 0, checksum, reserved2, record_count };
     [report.as_bytes(), &body].concat()
 }

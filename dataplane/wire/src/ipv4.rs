@@ -92,7 +92,8 @@ impl Header {
     /// checksum stays bad.
     #[inline]
     pub fn set_total_length(&mut self, bytes: u16) {
-        let (old, new) = (Sum::word(self.total_length.get()), Sum::word(bytes));
+        let old = Sum::word(self.total_length.get());
+        let new = Sum::word(bytes);
         self.header_checksum = sum::update(self.header_checksum, old, new);
         self.total_length = U16::new(bytes);
     }

@@ -82,7 +82,8 @@ impl Layers {
 #[inline]
 fn skip_tags(frame: &[u8]) -> Option<(u16, usize)> {
     let (header, _) = ethernet::Header::ref_from_prefix(frame).ok()?;
-    let (mut ethertype, mut offset) = (header.ethertype.get(), ethernet::HEADER_LEN);
+    let mut ethertype = header.ethertype.get();
+    let mut offset = ethernet::HEADER_LEN;
     for _ in 0..MAX_TAGS {
         if !ethernet::is_tag(ethertype) {
             break;

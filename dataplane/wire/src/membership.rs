@@ -62,7 +62,8 @@ fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
 fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let length = u32::try_from(payload.len()).ok()?;
-    let (source, destination) = (&ip.source_address, &ip.destination_address);
+    let source = &ip.source_address;
+    let destination = &ip.destination_address;
     let pseudo_sum = pseudo_v6(source, destination, protocol::ICMPV6, length);
     let is_valid = protocol == protocol::ICMPV6
         && ip.hop_limit == mld::HOP_LIMIT

@@ -85,7 +85,8 @@ fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offloa
     if *checksum_bytes != pseudo_sum(frame, &layers, length).fold().to_bytes() {
         return None;
     }
-    let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
+    let checksum = Checksum::Partial;
+    let csum_start = u16::try_from(offset + layers.l4).ok()?;
     Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
 }
 

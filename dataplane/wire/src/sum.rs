@@ -157,7 +157,8 @@ impl LaneSums {
     /// Combines the lanes by summing their lower and upper halves separately, which cannot overflow below 2^29 blocks.
     #[inline(always)]
     fn sum(self) -> Sum {
-        let (mut low, mut high) = (0u64, 0u64);
+        let mut low = 0u64;
+        let mut high = 0u64;
         for (total, upper) in self.wrapping_sums.into_iter().zip(self.high_half_sums) {
             low = low.wrapping_add(total.wrapping_sub(upper << 32));
             high = high.wrapping_add(upper);

@@ -134,7 +134,8 @@ impl Header {
 
     #[inline(always)]
     fn checksum_offsets(&self, length: usize) -> Result<(u16, u16), VnetError> {
-        let (start, offset) = (self.csum_start.get(), self.csum_offset.get());
+        let start = self.csum_start.get();
+        let offset = self.csum_offset.get();
         if usize::from(start) + usize::from(offset) + 2 > length {
             return Err(VnetError::ChecksumOutside { start, offset, length });
         }

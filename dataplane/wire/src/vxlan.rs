@@ -53,7 +53,8 @@ impl Header {
     /// such a packet, whose bits may be those of an extension such as GBP or GPE.
     #[inline(always)]
     pub const fn plain_vni(&self) -> Option<Vni> {
-        let ([a, b, c], [d, e, f]) = (self.reserved, self.vni);
+        let [a, b, c] = self.reserved;
+        let [d, e, f] = self.vni;
         let word = u64::from_be_bytes([self.flags, a, b, c, d, e, f, self.reserved2]);
         if word & 0xffff_ffff_0000_00ff == (VNI_IS_VALID as u64) << 56 { self.vni() } else { None }
     }

@@ -83,7 +83,8 @@ pub(super) fn ip_addresses(packet: &Packet) -> Option<Ends> {
 /// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for non-first fragments.
 fn header_offsets(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
-    let (kind, l3) = (layers.kind, layers.l3.into());
+    let kind = layers.kind;
+    let l3 = layers.l3.into();
     match layers.l4 {
         0 => match Fragment::of_any_protocol(packet) {
             Some(fragment) => fragment.headers.l4.is_some().then_some(fragment.headers),

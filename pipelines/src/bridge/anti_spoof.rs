@@ -117,7 +117,8 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
     let Some((header, _)) = layer3::<ipv6::Header>(packet) else {
         return drop(drops::MALFORMED);
     };
-    let (source, is_icmp) = (header.source(), packet.layers.protocol == protocol::ICMPV6);
+    let source = header.source();
+    let is_icmp = packet.layers.protocol == protocol::ICMPV6;
     // Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC 4862, 5.4.2; RFC
     // 3810, 5.2.13).
     let is_valid = identity.owns(source.into())

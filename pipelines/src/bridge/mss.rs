@@ -79,7 +79,8 @@ fn lower_mss_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16>
     *mss_bytes = max_mss.to_be_bytes();
     // An offloaded (partial) checksum covers only the pseudo-header, so it needs no update.
     if !is_partial {
-        let (old, new) = (Sum::of(&old_mss).at(offset), Sum::word(max_mss).at(offset));
+        let old = Sum::of(&old_mss).at(offset);
+        let new = Sum::word(max_mss).at(offset);
         let segment: &mut tcp::Header = header_mut(packet, l4)?;
         segment.checksum = checksum::update(segment.checksum, old, new);
     }
@@ -89,7 +90,8 @@ fn lower_mss_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16>
 /// The offsets of all MSS values in a SYN's options, as a bit mask: options have at most 40 bytes. `None` if they are
 /// malformed, which is left to the receiver.
 fn mss_offsets(options: &[u8]) -> Option<u64> {
-    let (mut mss_offsets, mut offset) = (0, 0);
+    let mut mss_offsets = 0;
+    let mut offset = 0;
     while let Some(&kind) = options.get(offset) {
         offset += match kind {
             END_OF_OPTIONS => break,
@@ -100,7 +102,9 @@ fn mss_offsets(options: &[u8]) -> Option<u64> {
                     return None;
                 }
                 if kind == MAXIMUM_SEGMENT_SIZE {
-                    (length == 4).then_some(())?;
+                    if length != 4 {
+                        return None;
+                    }
                     mss_offsets |= 1 << (offset + 2);
                 }
                 length

@@ -117,9 +117,11 @@ pub fn reply_arp(mac: MacAddr, packet: &mut Packet) -> Option<()> {
 /// Rewrites a neighbour solicitation into the advertisement from `mac` (RFC 4861, 7.2.4), with these extra flags.
 /// Returns `None`, and changes nothing, if the solicitation is invalid.
 pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Option<()> {
-    let (l3, l4) = (usize::from(packet.layers.l3), usize::from(packet.layers.l4));
+    let l3 = usize::from(packet.layers.l3);
+    let l4 = usize::from(packet.layers.l4);
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
-    let (requester, hop_limit) = (ip.source(), ip.hop_limit);
+    let requester = ip.source();
+    let hop_limit = ip.hop_limit;
     let (icmp, body) = layer4::<icmpv6::Header>(packet)?;
     let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
     let target = solicitation.target();

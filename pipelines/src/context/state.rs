@@ -109,7 +109,8 @@ impl WorkerState {
             let lines = SharedLines::heap(conntrack::lines_for(count));
             Arc::new(conntrack::Table::new(lines, 0))
         };
-        let (connections, flows) = (small_table(64), small_table(1024));
+        let connections = small_table(64);
+        let flows = small_table(1024);
         Self {
             worker: WorkerId::default(),
             fdb,

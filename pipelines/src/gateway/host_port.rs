@@ -50,7 +50,8 @@ fn route_kernel_frame<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    let (is_from_kernel, peer) = (addresses.source == from.gateway_mac, Entry::of_peer(from));
+    let is_from_kernel = addresses.source == from.gateway_mac;
+    let peer = Entry::of_peer(from);
     match peer {
         None if is_from_kernel && from.port.bars.is_host_port() => {
             forward_from_kernel::<T>(state, tables, from, addresses, packet)

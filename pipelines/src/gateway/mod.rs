@@ -100,7 +100,8 @@ fn receive<T: Trace>(
         Kind::Other | Kind::Malformed => None,
     };
     let Some(address) = destination else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
-    let (is_ip, exit) = (packet.layers.kind != Kind::Arp, tables.exit.as_deref());
+    let is_ip = packet.layers.kind != Kind::Arp;
+    let exit = tables.exit.as_deref();
     let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
     if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
         return Break(bridge::host_port::send_to_kernel::<T>(state, tables, from, packet));
@@ -204,7 +205,8 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     if !is_for_gateway || echo.kind != icmp::ECHO || echo.code != 0 {
         return None;
     }
-    let (l3, l4) = (packet.layers.l3, packet.layers.l4);
+    let l3 = packet.layers.l3;
+    let l4 = packet.layers.l4;
     let header: &mut ipv4::Header = header_mut(packet, l3)?;
     (header.source_address, header.destination_address) =
         (header.destination_address, header.source_address);
@@ -219,7 +221,8 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 
 /// Answers an ICMPv6 echo request (RFC 4443, 4.2). Swapping the addresses does not change the pseudo-header's sum.
 fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
-    let (l3, l4) = (packet.layers.l3, packet.layers.l4);
+    let l3 = packet.layers.l3;
+    let l4 = packet.layers.l4;
     let is_partial = packet.offload.checksum == Checksum::Partial;
     let header: &mut ipv6::Header = header_mut(packet, l3)?;
     if !gateway.v6.contains(&header.destination()) {
@@ -269,7 +272,8 @@ fn reply_solicitation(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 /// Changes an ICMP type, and updates the checksum unless that is partial.
 #[inline(always)]
 fn set_icmp_type(kind: &mut u8, to: u8, sum: &mut U16, is_partial: bool) {
-    let (old, new) = (Sum::word(u16::from(*kind) << 8), Sum::word(u16::from(to) << 8));
+    let old = Sum::word(u16::from(*kind) << 8);
+    let new = Sum::word(u16::from(to) << 8);
     *kind = to;
     if !is_partial {
         *sum = checksum::update(*sum, old, new);

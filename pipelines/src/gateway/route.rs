@@ -89,7 +89,8 @@ fn forward_routed<T: Trace>(
     if port == from.id {
         return Break(Verdict::Drop(drops::HAIRPIN));
     }
-    let (to, egress) = (tables.port(port), Egress { port, segment: from.segment });
+    let to = tables.port(port);
+    let egress = Egress { port, segment: from.segment };
     if from.port.bars.any(to.bars) {
         bridge::pass::<T>(state, from.port, to, packet)?;
     }

@@ -38,7 +38,8 @@ fn error_v4(
     packet: &mut Packet,
 ) -> Option<()> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
-    let (sender, length) = (ip.source(), ip.total_length.get());
+    let sender = ip.source();
+    let length = ip.total_length.get();
     if !may_be_answered_v4(ip, packet) {
         return None;
     }
@@ -65,7 +66,8 @@ fn error_v6(
     packet: &mut Packet,
 ) -> Option<()> {
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
-    let (sender, payload) = (ip.source(), ip.payload_length.get());
+    let sender = ip.source();
+    let payload = ip.payload_length.get();
     let packet_len = payload.saturating_add(IPV6_HEADER_LEN);
     if !may_be_answered_v6(ip, packet) {
         return None;
@@ -86,7 +88,8 @@ fn error_v6(
     let l4 = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
     let message_sum = Sum::of(packet.data().get(l4..)?);
     let headers: &mut ErrorV6 = header_mut(packet, packet.layers.l3)?;
-    let (ip, length) = (&headers.ip, u32::from(headers.ip.payload_length.get()));
+    let ip = &headers.ip;
+    let length = u32::from(headers.ip.payload_length.get());
     let pseudo_sum =
         checksum::pseudo_v6(&ip.source_address, &ip.destination_address, protocol::ICMPV6, length);
     headers.icmp.checksum = pseudo_sum.combine(message_sum).checksum();
@@ -169,11 +172,14 @@ fn insert_headers<H: wire::HeaderLayout + IntoBytes>(
     packet: &mut Packet,
     quote_len: u16,
 ) -> Option<&mut H> {
-    let (l3, quote_len) = (usize::from(packet.layers.l3), usize::from(quote_len));
+    let l3 = usize::from(packet.layers.l3);
+    let quote_len = usize::from(quote_len);
     let new_len = size_of::<H>() + l3 + quote_len.min(packet.len().checked_sub(l3)?);
     packet.push_front(u16::try_from(size_of::<H>()).ok()?)?;
     packet.data_mut().copy_within(size_of::<H>()..size_of::<H>() + l3, 0);
-    packet.set_len(new_len).then_some(())?;
+    if !packet.set_len(new_len) {
+        return None;
+    }
     header_mut(packet, packet.layers.l3)
 }
 

@@ -19,8 +19,11 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
         Kind::Ipv4 => reverse_ipv4(header_mut(packet, l3)?),
         _ => reverse_ipv6(header_mut(packet, l3)?),
     };
-    let (ip, l4) = (usize::from(l3), usize::from(l3) + length);
-    packet.set_len(l4 + tcp::HEADER_LEN).then_some(())?;
+    let ip = usize::from(l3);
+    let l4 = usize::from(l3) + length;
+    if !packet.set_len(l4 + tcp::HEADER_LEN) {
+        return None;
+    }
     if headers.kind == Kind::Ipv4 {
         ipv4::fill_checksum(packet.data_mut().get_mut(ip..l4)?);
     }
@@ -76,7 +79,8 @@ fn ip_packet_end(frame: &[u8], headers: &Headers) -> Option<usize> {
 
 /// Turns a segment's IPv4 header into that of its RST reply, except for the checksum. Returns the header length and pseudo-header sum.
 fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
-    let (source, destination) = (ip.destination_address, ip.source_address);
+    let source = ip.destination_address;
+    let destination = ip.source_address;
     *ip = ipv4::Header {
         version_ihl: 0x45,
         type_of_service: 0,
@@ -94,7 +98,8 @@ fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
 
 /// Turns a segment's IPv6 header into that of its RST reply. Returns the header length and pseudo-header sum.
 fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
-    let (source, destination) = (ip.destination_address, ip.source_address);
+    let source = ip.destination_address;
+    let destination = ip.source_address;
     *ip = ipv6::Header {
         version_class_flow: (6 << 28).into(),
         payload_length: TCP_HEADER_LEN.into(),

@@ -68,7 +68,8 @@ fn reject_oversized<T: Trace>(
 /// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket delivers them without their segment
 /// size. The partial checksum identifies them, since a packet from a physical link has a complete one.
 fn as_gso_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
-    let (offload, layers) = (packet.offload, packet.layers);
+    let offload = packet.offload;
+    let layers = packet.layers;
     if offload.checksum != Checksum::Partial || layers.protocol != protocol::TCP {
         return None;
     }

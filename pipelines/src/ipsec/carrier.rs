@@ -73,7 +73,8 @@ impl OuterHeaders for V4 {
         let total_len = u16::try_from(ipv4::HEADER_LEN + payload_len).ok()?;
         let sum_of =
             |length: u16, protocol: u8| Sum::word(length).combine(Sum::word(protocol.into()));
-        let (old, new) = (sum_of(ip.total_length.get(), ip.protocol), sum_of(total_len, protocol));
+        let old = sum_of(ip.total_length.get(), ip.protocol);
+        let new = sum_of(total_len, protocol);
         ip.header_checksum = checksum::update(ip.header_checksum, old, new);
         ip.total_length = total_len.into();
         ip.protocol = protocol;
@@ -85,7 +86,8 @@ impl OuterHeaders for V4 {
     }
 
     fn pseudo_sum(&self, datagram: u16) -> Sum {
-        let (source, destination) = (self.ip.source_address, self.ip.destination_address);
+        let source = self.ip.source_address;
+        let destination = self.ip.destination_address;
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
     }
 }
@@ -116,7 +118,8 @@ impl OuterHeaders for V6 {
     }
 
     fn pseudo_sum(&self, datagram: u16) -> Sum {
-        let (source, destination) = (&self.ip.source_address, &self.ip.destination_address);
+        let source = &self.ip.source_address;
+        let destination = &self.ip.destination_address;
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     }
 }

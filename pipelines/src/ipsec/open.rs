@@ -157,7 +157,9 @@ fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
 #[inline(always)]
 fn strip_esp(packet: &mut Packet, offsets: &EspOffsets, datagram: Range<usize>) -> Option<()> {
     let start = offsets.esp.start + esp::HEADER_LEN + datagram.start;
-    packet.set_len(start + datagram.len()).then_some(())?;
+    if !packet.set_len(start + datagram.len()) {
+        return None;
+    }
     match offsets.outer_len {
         V4::LEN => move_headers::<V4>(packet, start, datagram.len()),
         _ => move_headers::<V6>(packet, start, datagram.len()),

@@ -132,9 +132,11 @@ fn write_header_and_trailer(
     *esp::Header::mut_from_suffix(headers).ok()?.1 = header;
     let (text, _) = esp_payload.split_last_chunk_mut::<{ esp::ICV_LEN }>()?;
     let [padding @ .., pad_length, last] = text.get_mut(payload_len..)? else { return None };
-    (*pad_length, *last) = (0, next_header);
+    *pad_length = 0;
+    *last = next_header;
     for (byte, number) in padding.iter_mut().zip(1..) {
-        (*byte, *pad_length) = (number, number);
+        *byte = number;
+        *pad_length = number;
     }
     Some(())
 }

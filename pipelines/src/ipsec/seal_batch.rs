@@ -53,7 +53,8 @@ pub(crate) fn seal_batch(
         IpAddr::V4(_) => set_outer_headers::<V4>(sa.in_udp, headers)?,
         IpAddr::V6(_) => set_outer_headers::<V6>(sa.in_udp, headers)?,
     }
-    let (mut count, mut len) = (0, 0);
+    let mut count = 0;
+    let mut len = 0;
     loop {
         let group_start = len;
         for _ in 0..CRYPTO_GROUP_LEN {
@@ -62,7 +63,8 @@ pub(crate) fn seal_batch(
             else {
                 break;
             };
-            (count, len) = (count + 1, len + esp_len);
+            count = count + 1;
+            len = len + esp_len;
         }
         for datagram in room[group_start..len].chunks_mut(stride) {
             encrypt_payload(sa, datagram)?;

@@ -169,14 +169,16 @@ fn build_syn(
     const TCP: u8 = protocol::TCP;
     let (ethertype, ip, pseudo) = match (from.address.into(), to.address.into()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
-            let (from, to) = (from.octets(), to.octets());
+            let from = from.octets();
+            let to = to.octets();
             let mut ip =
                 [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, HOP_LIMIT, TCP, 0, 0][..], &from, &to].concat();
             ipv4::fill_checksum(&mut ip);
             (ethernet::IPV4, ip, checksum::pseudo_v4(from, to, TCP, 20))
         }
         (IpAddr::V6(from), IpAddr::V6(to)) => {
-            let (from, to) = (from.octets(), to.octets());
+            let from = from.octets();
+            let to = to.octets();
             let ip = [&[0x60, 0, 0, 0, 0, 20, TCP, HOP_LIMIT][..], &from, &to].concat();
             (ethernet::IPV6, ip, checksum::pseudo_v6(&from, &to, TCP, 20))
         }

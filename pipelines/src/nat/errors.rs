@@ -188,7 +188,8 @@ fn find_connection(
     client: Socket,
     target: Target,
 ) -> Option<Connection> {
-    let (segment, protocol) = (from.segment, error.inner.protocol);
+    let segment = from.segment;
+    let protocol = error.inner.protocol;
     let entry =
         state.connections.find(&Lookup { segment, protocol, client, way: target }, state.tick);
     entry.map(|entry| entry.connection)

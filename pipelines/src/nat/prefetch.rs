@@ -37,7 +37,8 @@ fn conntrack_key(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option
         return None;
     }
     let frame = packet.data().get(usize::from(layers.outer)..)?;
-    let (l3, l4) = (layers.l3.into(), Some(layers.l4.into()));
+    let l3 = layers.l3.into();
+    let l4 = Some(layers.l4.into());
     let headers = Headers { kind: layers.kind, l3, l4, protocol: layers.protocol };
     let Ends { source, destination } = Ends::read(frame, &headers)?;
     let (client, target) = if is_request {

@@ -116,7 +116,8 @@ pub(crate) fn load_balance<T: Trace>(
         return Break(reject_client::<T>(state, tables, from, segment, &flow, packet));
     };
     state.connections.track_address(&connection, state.tick);
-    let (egress, to) = (Egress { port, segment }, tables.port(port));
+    let egress = Egress { port, segment };
+    let to = tables.port(port);
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     let mut ends = flow.tuple;
     if matches!(to.role, Role::Tunnel(_)) {
@@ -132,7 +133,8 @@ pub(crate) fn load_balance<T: Trace>(
     if let Some(fragment) = fragment
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (addrs, verdict) = (ends.without_ports(), Some(Verdict::Forward(egress)));
+        let addrs = ends.without_ports();
+        let verdict = Some(Verdict::Forward(egress));
         let translation =
             fragments::Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
@@ -243,8 +245,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     }
     let frontend = Frontend::at(flow.protocol(), destination);
     let lookup = flow.ct_key(from.segment, source, Target::ToService(destination));
-    let (event, chosen_mac) =
-        (Event::of(flow.tcp_flags, true), MacAddr::from_u64(addresses.destination));
+    let event = Event::of(flow.tcp_flags, true);
+    let chosen_mac = MacAddr::from_u64(addresses.destination);
     let request =
         Request { tables, lookup: &lookup, event, backend_mac: Some(chosen_mac), next_hop: None };
     let connection = find_or_create(
@@ -301,7 +303,8 @@ fn reply_path(
     from: &Origin<'_>,
     connection: &Connection,
 ) -> Option<(Egress, MacAddr)> {
-    let (entry, client) = (connection.service.address, connection.client.address);
+    let entry = connection.service.address;
+    let client = connection.client.address;
     let external_path =
         |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
     if tables.is_entry(entry) {
@@ -384,6 +387,7 @@ pub(crate) fn send_external(
 
 pub(crate) fn set_macs(packet: &mut Packet, [source, destination]: [MacAddr; 2]) {
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
-        (l2.source, l2.destination) = (source, destination);
+        l2.source = source;
+        l2.destination = destination;
     }
 }

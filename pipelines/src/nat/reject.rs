@@ -41,7 +41,8 @@ pub(crate) fn reject_client<T: Trace>(
     let (reply, event) = match flow.protocol() {
         protocol::TCP => (reset::answer(packet, &flow.headers), TraceEvent::Reset),
         _ => {
-            let (destination, cause) = (flow.tuple.destination.address.into(), IcmpCause::NoPort);
+            let destination = flow.tuple.destination.address.into();
+            let cause = IcmpCause::NoPort;
             (error::answer(from, Some(destination), cause, packet), TraceEvent::Returned(cause))
         }
     };

@@ -70,8 +70,9 @@ pub(crate) fn track_request<T: Trace>(
         return Continue(());
     };
     let Ends { source, destination: remote } = flow.tuple;
-    let (segment, protocol, client) =
-        (from.segment, flow.headers.protocol, entry.client_key(from, source));
+    let segment = from.segment;
+    let protocol = flow.headers.protocol;
+    let client = entry.client_key(from, source);
     let lookup = SnatLookup { segment, protocol, own: client, remote };
     let connection = match state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
         Some(hit) => {
@@ -98,7 +99,8 @@ pub(crate) fn source_port_may_clash(
 ) -> bool {
     // The packet may be an ICMP error that quotes a tracked connection, so it needs a conntrack lookup.
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
-    let (Ends { source, destination: remote }, protocol) = (flow.tuple, flow.headers.protocol);
+    let Ends { source, destination: remote } = flow.tuple;
+    let protocol = flow.headers.protocol;
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
     let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
@@ -135,8 +137,8 @@ fn translate_client_error(
     packet: &mut Packet,
 ) -> Option<()> {
     let error = IcmpError::of(packet)?;
-    let (remote, client) =
-        (error.inner_tuple.source, entry.client_key(from, error.inner_tuple.destination));
+    let remote = error.inner_tuple.source;
+    let client = entry.client_key(from, error.inner_tuple.destination);
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: client, remote };
     let mapped_source =

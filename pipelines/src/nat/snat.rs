@@ -165,7 +165,8 @@ fn find_or_create(
     packet: &Packet,
 ) -> Step<Connection> {
     let Ends { source: endpoint, destination: remote } = flow.tuple;
-    let (segment, protocol) = (from.segment, flow.headers.protocol);
+    let segment = from.segment;
+    let protocol = flow.headers.protocol;
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
     if let Some(entry) = find_outbound(state, &lookup) {
@@ -340,7 +341,8 @@ pub(super) fn apply_translation<T: Trace>(
     rewrite(packet, &flow.headers, &flow.tuple, &ends);
     let step = forward_to(adjacency, packet);
     if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {
-        let (addrs, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
+        let addrs = ends.without_ports();
+        let verdict = Some(adjacency.verdict());
         let translation =
             fragments::Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(

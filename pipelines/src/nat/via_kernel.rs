@@ -105,7 +105,8 @@ pub(crate) fn balance_at_vip<T: Trace>(
         (fragment, Fragment::of(packet), verdict)
         && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (addrs, verdict) = (translated.addrs, Some(verdict));
+        let addrs = translated.addrs;
+        let verdict = Some(verdict);
         let translation =
             Translation { addrs, l2, is_hairpin: false, first_payload_len: 0, verdict };
         state.fragments.record_first(from.segment, &fragment, translation, state.now);

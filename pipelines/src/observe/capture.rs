@@ -93,14 +93,17 @@ impl CaptureSpec {
     /// Creates a recorder and its reading end. The rings hold `bytes` bytes of frames, and a record for every 128 of
     /// them.
     pub fn recorder(self, bytes: usize) -> (Recorder, Recording) {
-        let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK_RECORD), ring(bytes, 0));
+        let records = ring(bytes / BYTES_PER_RECORD, BLANK_RECORD);
+        let bytes = ring(bytes, 0);
         let missed_by_port: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
         let recording = Recording {
             records: records.1,
             bytes: bytes.1,
             missed_by_port: Arc::clone(&missed_by_port),
         };
-        let (records, bytes, current) = (records.0, bytes.0, None);
+        let records = records.0;
+        let bytes = bytes.0;
+        let current = None;
         (
             Recorder { spec: self, records, bytes, missed_by_port, current, is_decrypted: false },
             recording,
@@ -174,7 +177,8 @@ impl Recorder {
             return None;
         }
         let saturate_u32 = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let (len, captured) = (saturate_u32(packet.len()), saturate_u32(captured_len));
+        let len = saturate_u32(packet.len());
+        let captured = saturate_u32(captured_len);
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 

@@ -137,7 +137,8 @@ impl Devices {
         from: PortId,
         egress: Egress,
     ) -> Result<(), Obstacle> {
-        let (ports, exit) = ([from, egress.port], tables.exit.as_ref().map(|exit| exit.port));
+        let ports = [from, egress.port];
+        let exit = tables.exit.as_ref().map(|exit| exit.port);
         let roles = ports.map(|port| &tables.port(port).role);
         if roles.iter().any(|role| role.seals(egress.segment)) {
             return Err(Obstacle::Encrypted);

@@ -46,7 +46,8 @@ impl Index {
 
     /// Records a new flow, or updates the table keys that a known flow depends on after a configuration change.
     pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
-        let (slot, decision) = (entry.index(), entry.decision());
+        let slot = entry.index();
+        let decision = entry.decision();
         if std::mem::replace(&mut self.is_recorded[slot], true) {
             self.count_keys(slot, -1);
         } else {

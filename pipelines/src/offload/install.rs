@@ -237,7 +237,9 @@ impl Installer {
     /// Reports the missed packets as transmitted, so that the tc programs can forward their flows without reordering.
     #[inline(never)]
     pub(crate) fn mark_flushed(&mut self) {
-        self.unsent_packets.drain(..).for_each(|hash| self.table.settle(hash));
+        for hash in self.unsent_packets.drain(..) {
+            self.table.settle(hash);
+        }
     }
 
     pub(crate) fn take_bypassed_reply(&mut self) -> bool {
@@ -259,7 +261,8 @@ impl Installer {
         for entry in self.table.entries().filter(Entry::is_live) {
             let has_ephemeral_clients = entry.notes().flags.load(Relaxed) & EPHEMERAL_CLIENTS != 0;
             let is_tracked = |socket: &SocketAddr| {
-                let (connections, address) = (&state.connections, socket.ip().into());
+                let connections = &state.connections;
+                let address = socket.ip().into();
                 let is_server = has_ephemeral_clients && socket.port() != 0;
                 connections.has_return_path(address, state.tick)
                     || is_server && connections.may_have_low_client_port(socket.port())

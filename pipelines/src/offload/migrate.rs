@@ -38,7 +38,9 @@ pub fn rebuild_connections(
     now: Tick,
 ) {
     let templates = table.entries().filter(|entry| entry.decision().matched.is_template());
-    templates.for_each(|entry| entry.retire());
+    for entry in templates {
+        entry.retire();
+    }
     for entry in table.entries().filter(is_untracked) {
         if let Some(connection) = rebuild_lb_connection(tables, devices, &entry.decision()) {
             connections.insert_established(&connection, now);
@@ -56,13 +58,14 @@ fn rebuild_lb_connection(
     devices: &Devices,
     Decision { matched, result, .. }: &Decision,
 ) -> Option<Connection> {
-    let ([client, mut service], [_, backend]) =
-        (matched.sockets().map(Socket::from), result.sockets().map(Socket::from));
+    let [client, mut service] = matched.sockets().map(Socket::from);
+    let [_, backend] = result.sockets().map(Socket::from);
     let segment = match result.tunnel() {
         Some((_, vni)) => tables.vnis.find(Some(vni))?,
         None => devices.end(tables, result)?.1,
     };
-    let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
+    let services = tables.segment(segment)?.services.as_deref()?;
+    let protocol = matched.protocol;
     let (frontend, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
         // The flow belongs to a published port whose traffic arrives through the host's kernel: see `nat::via_kernel`.
@@ -73,7 +76,8 @@ fn rebuild_lb_connection(
             (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
         }
     };
-    let (source, idle) = (client.port, frontend.settings().idle);
+    let source = client.port;
+    let idle = frontend.settings().idle;
     let connection =
         Connection { segment, protocol, client, source, service, backend, station, idle };
     (!connection.is_direct() && tables.serves(&connection)).then_some(connection)

@@ -55,11 +55,13 @@ impl Prober {
         seconds: u32,
     ) -> bool {
         // Advance only `state.tick`. Advancing `state.now` would leave a future time in the rate limiters.
-        let (now, counters) = (state.tick, std::mem::take(&mut state.balancing));
+        let now = state.tick;
+        let counters = std::mem::take(&mut state.balancing);
         state.tick = now.after(seconds);
         let predicted =
             self.walk(state, tables, devices, decision.matched, tcp::ACK, Mode::Forecast);
-        (state.tick, state.balancing) = (now, counters);
+        state.tick = now;
+        state.balancing = counters;
         predicted.as_ref() == Some(decision) && probe::saw_only_established()
     }
 
@@ -183,9 +185,9 @@ fn derive_decision(
     let (Continue(verdict) | Break(verdict)) =
         walk::process::<Untraced>(state, tables, &origin, addresses, packet);
     let Verdict::Forward(egress) = verdict else { return None };
-    devices
-        .can_offload(tables, (packet.in_port, &probe.fields), (egress, packet.data()))
-        .then_some(())?;
+    if !devices.can_offload(tables, (packet.in_port, &probe.fields), (egress, packet.data())) {
+        return None;
+    }
     let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
     // Packets for a peer skip the egress steps, since the kernel's VXLAN device encapsulates them.

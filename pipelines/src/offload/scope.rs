@@ -130,7 +130,9 @@ impl Scope {
         }
         self.add_host_link(tables, host, &other.host);
         if *crowding != other.crowding {
-            crowding.iter().for_each(|client| self.add(Key::NewConnections(client.segment)));
+            for client in crowding.iter() {
+                self.add(Key::NewConnections(client.segment));
+            }
         }
         for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
             self.add_port(id, port, other.port(id));
@@ -158,7 +160,9 @@ impl Scope {
             self.add(Key::Address(address));
             self.add(Key::Port(port));
         }
-        vnis.difference(&other.vnis).for_each(|(_, segment)| self.add(Key::Segment(segment)));
+        for (_, segment) in vnis.difference(&other.vnis) {
+            self.add(Key::Segment(segment));
+        }
     }
 
     /// Adds the networks whose host routes have changed and, if there are any, the link to the host's kernel that all networks share.
@@ -172,7 +176,9 @@ impl Scope {
                     self.add(Key::Segment(*segment));
                 }
             }
-            tables.exit.iter().for_each(|exit| self.add(Key::Segment(exit.segment)));
+            if let Some(exit) = &tables.exit {
+                self.add(Key::Segment(exit.segment));
+            }
         }
     }
 
@@ -233,7 +239,9 @@ impl Scope {
             other_ips.sort_unstable();
             let removed_ips =
                 addresses(gateway).filter(|address| other_ips.binary_search(address).is_err());
-            removed_ips.for_each(|address| self.add(Key::Address(address)));
+            for address in removed_ips {
+                self.add(Key::Address(address));
+            }
         }
         if let Some((services, other)) = both_if_distinct(&segment.services, &other.services) {
             if !services.is_same(other) {

@@ -93,7 +93,9 @@ impl ServiceFlows {
             };
             if excluded_segments.insert(sample.segment) {
                 let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
-                ports.for_each(|port| service_table.exclude_port(port));
+                for port in ports {
+                    service_table.exclude_port(port);
+                }
             }
             self.install_sample(&context, &sample);
         }
@@ -112,8 +114,8 @@ impl ServiceFlows {
                 .iter()
                 .try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless, flags));
         }
-        let ([client, service], [source, backend]) =
-            (request.matched.sockets(), request.result.sockets());
+        let [client, service] = request.matched.sockets();
+        let [source, backend] = request.result.sockets();
         let vip_service = services.find(Listener { protocol: TCP, socket: service.into() });
         let (station, idle) = match vip_service {
             Some(balanced) => {
@@ -139,7 +141,9 @@ impl ServiceFlows {
             && connections.find(&lookup, *tick)?.connection == entry
             && context.tables.admits(Neighbor { segment, address: entry.client.address })
             && vip_service.map_or(entry.is_direct(), |balanced| balanced.accepts_new(&entry));
-        matches_template.then_some(())?;
+        if !matches_template {
+            return None;
+        }
         let backends = match vip_service {
             Some(balanced) => self.backend_choice(context.table, balanced, &entry)?,
             None => Backends::One(backend),
@@ -198,7 +202,9 @@ impl<'a> Context<'a> {
         let service = services.find(server);
         let is_for_service = service.is_some() || services.has_backend(server);
         // Of other connections, the client's direction is the one with several flows to one destination port.
-        (is_for_service || count > 1).then_some(())?;
+        if !(is_for_service || count > 1) {
+            return None;
+        }
         let request = self.prober.decide_flow(self.state, tables, devices, fields)?;
         let reply =
             self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;

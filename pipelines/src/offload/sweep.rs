@@ -72,7 +72,8 @@ impl Sweeper {
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
         let (devices, peers, services, backlogs, has_active_flows) = Default::default();
-        let (index, next_write_off) = (Index::new(Arc::clone(&table)), Nanos(0));
+        let index = Index::new(Arc::clone(&table));
+        let next_write_off = Nanos(0);
         Self {
             table,
             devices,
@@ -164,7 +165,8 @@ impl Sweeper {
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
     /// Call it several times a second while there are active flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
-        let (pass, table) = (self.begin_pass(tables, now, clock), Arc::clone(&self.table));
+        let pass = self.begin_pass(tables, now, clock);
+        let table = Arc::clone(&self.table);
         if self.devices.used_slots() > EVICTION_THRESHOLD {
             self.evict_idle(clock);
         }
@@ -189,7 +191,9 @@ impl Sweeper {
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
-        services.service_table.iter().for_each(|shared| shared.set_time(now, clock));
+        if let Some(shared) = &services.service_table {
+            shared.set_time(now, clock);
+        }
         services.install(Context { table: &table, devices, tables, prober, state });
     }
 
@@ -242,7 +246,9 @@ impl Sweeper {
             idle_flows
                 .select_nth_unstable_by_key(excess, |(ns, entry)| Reverse((*ns, entry.way())));
         }
-        idle_flows.iter().take(excess).for_each(|(_, entry)| entry.retire());
+        for (_, entry) in idle_flows.iter().take(excess) {
+            entry.retire();
+        }
     }
 
     fn finish_pass(&mut self, clock: Nanos) {
@@ -257,7 +263,8 @@ impl Sweeper {
 
     /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
     fn sweep_flow(&mut self, pass: SweepPass<'_>, entry: Entry<'_>) {
-        let (notes, decision) = (entry.notes(), &entry.decision());
+        let notes = entry.notes();
+        let decision = &entry.decision();
         let has_new_packets = self.update_counters(pass.tables, entry, decision);
         if has_new_packets || notes.changed_ns.load(Relaxed) == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
@@ -349,7 +356,8 @@ impl Sweeper {
     ) -> bool {
         let is_on_same_port = |end: &Fields, mac| {
             let (port, segment) = self.devices.end(tables, end)?;
-            let (key, ageing) = (Key::new(segment, mac)?, tables.segment(segment)?.ageing);
+            let key = Key::new(segment, mac)?;
+            let ageing = tables.segment(segment)?.ageing;
             let learned_port = || Some(self.state.fdb.lookup(key, at, ageing)?.port);
             Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
@@ -360,7 +368,8 @@ impl Sweeper {
     }
 
     fn set_time(&mut self, now: Nanos) {
-        (self.state.now, self.state.tick) = (now, now.tick());
+        self.state.now = now;
+        self.state.tick = now.tick();
     }
 
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.

@@ -53,7 +53,8 @@ fn decap<T: Trace>(
     let Some((underlay, was_encrypted)) = underlay_of(tables, packet.in_port) else {
         return drop(drops::NOT_TUNNELED);
     };
-    let (address, port) = (underlay.address, underlay.port);
+    let address = underlay.address;
+    let port = underlay.port;
     let outer = match Decap::of(packet.data(), packet.offload, address, port) {
         Ok(outer) => outer,
         // Decryption is skipped if there are no inbound SAs, so ESP packets arrive here.
@@ -82,7 +83,8 @@ fn decap<T: Trace>(
     if propagate_ecn(outer.class, packet).is_none() {
         return drop(drops::CONGESTED);
     }
-    let (vni, segment) = (outer.vni, from.segment);
+    let vni = outer.vni;
+    let segment = from.segment;
     let tunnel = from.id;
     state.tell::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
     Continue(())
@@ -118,7 +120,9 @@ fn strip_outer_headers(packet: &mut Packet, outer: Decap) -> Option<()> {
     packet.layers.outer = 0;
     let inner_len = usize::from(outer.inner);
     if packet.len() != inner_len {
-        packet.set_len(packet.len().min(inner_len)).then_some(())?;
+        if !packet.set_len(packet.len().min(inner_len)) {
+            return None;
+        }
         packet.layers = parse::parse(packet.data());
     }
     Some(())

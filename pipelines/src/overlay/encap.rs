@@ -116,7 +116,8 @@ pub(crate) fn encrypt_gso(
 ) -> Option<usize> {
     let Role::Tunnel(tunnel) = &port.role else { return None };
     let network = tunnel.network(egress.segment).filter(|network| network.sealed)?;
-    let (sa, underlay) = (tunnel.outbound_sa(state.worker)?, &*tunnel.underlay);
+    let sa = tunnel.outbound_sa(state.worker)?;
+    let underlay = &*tunnel.underlay;
     egress::fit(port, egress, packet).continue_value()?;
     let (hop, fields) = select_headers(tunnel, network, packet).continue_value()?;
     hop.write(batch, fields, sa.gap(underlay))?;
@@ -134,7 +135,8 @@ fn encap_and_encrypt<T: Trace>(
     packets: &mut [Packet],
     check: impl Fn(&Packet) -> Step,
 ) -> Emitted {
-    let (sa, underlay) = (tunnel.outbound_sa(state.worker), &*tunnel.underlay);
+    let sa = tunnel.outbound_sa(state.worker);
+    let underlay = &*tunnel.underlay;
     let mut total = Emitted { packets: 0, bytes: 0, refused: None };
     packets.iter().take(CRYPTO_GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {

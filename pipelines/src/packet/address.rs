@@ -26,7 +26,8 @@ impl Address {
     #[inline(always)]
     pub const fn v6(octets: [u8; 16]) -> Self {
         let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = octets;
-        let (high, low) = ([a, b, c, d, e, f, g, h], [i, j, k, l, m, n, o, p]);
+        let high = [a, b, c, d, e, f, g, h];
+        let low = [i, j, k, l, m, n, o, p];
         Self { high: u64::from_be_bytes(high), low: u64::from_be_bytes(low) }
     }
 
@@ -102,7 +103,8 @@ pub struct Socket {
 impl Socket {
     #[inline(always)]
     pub(crate) fn equals(self, other: Self) -> bool {
-        let ([a, b], [c, d]) = (self.address.to_words(), other.address.to_words());
+        let [a, b] = self.address.to_words();
+        let [c, d] = other.address.to_words();
         (a ^ c) | (b ^ d) | u64::from(self.port ^ other.port) == 0
     }
 }

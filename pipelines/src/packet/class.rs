@@ -49,12 +49,14 @@ pub fn of(packet: &Packet) -> u8 {
 
 /// Sets the traffic class. Returns `None`, and changes nothing, if the packet is not IP.
 pub fn set(packet: &mut Packet, class: u8) -> Option<()> {
-    let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
+    let kind = packet.layers.kind;
+    let l3 = usize::from(packet.layers.l3);
     let bytes = packet.data_mut().get_mut(l3..)?;
     match kind {
         Kind::Ipv4 => {
             let (ip, _) = ipv4::Header::mut_from_prefix(bytes).ok()?;
-            let (old, new) = (Sum::word(ip.type_of_service.into()), Sum::word(class.into()));
+            let old = Sum::word(ip.type_of_service.into());
+            let new = Sum::word(class.into());
             ip.header_checksum = checksum::update(ip.header_checksum, old, new);
             ip.type_of_service = class;
         }

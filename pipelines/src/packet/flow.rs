@@ -25,7 +25,8 @@ pub(crate) fn hash_and_class(packet: &Packet) -> (u32, u8) {
 #[inline(always)]
 fn hash_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
-    let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
+    let source = u32::from(ip.source());
+    let destination = u32::from(ip.destination());
     let ports = if ip.is_fragment() { 0 } else { packed_ports(packet) };
     Some((mix_tuple(u64::from(source) << 32 | u64::from(destination), ports), ip.type_of_service))
 }

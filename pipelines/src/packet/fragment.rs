@@ -28,11 +28,13 @@ impl Fragment {
 
     /// Parses a fragment of any protocol.
     pub(crate) fn of_any_protocol(packet: &Packet) -> Option<Self> {
-        let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
+        let kind = packet.layers.kind;
+        let l3 = usize::from(packet.layers.l3);
         let (offset, identification, protocol, l4, end) = match kind {
             Kind::Ipv4 => {
                 let (ip, _) = layer3::<ipv4::Header>(packet).filter(|(ip, _)| ip.is_fragment())?;
-                let (identification, l4) = (ip.identification.get().into(), l3 + ip.length()?);
+                let identification = ip.identification.get().into();
+                let l4 = l3 + ip.length()?;
                 let ip_end = l3 + usize::from(ip.total_length.get());
                 (ip.fragment_offset_bytes(), identification, ip.protocol, l4, ip_end)
             }

@@ -49,7 +49,8 @@ pub(crate) fn address_to_sender(mac: MacAddr, packet: &mut Packet) -> Option<()>
 /// Whether a packet is IPv4 with a wrong header checksum.
 #[inline]
 pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
-    let (l3, ip) = (usize::from(packet.layers.l3), layer3::<ipv4::Header>(packet));
+    let l3 = usize::from(packet.layers.l3);
+    let ip = layer3::<ipv4::Header>(packet);
     let get_header = || packet.data().get(l3..l3 + ip?.0.length()?);
     packet.layers.kind == Kind::Ipv4
         && get_header().is_some_and(|header| !Sum::of(header).is_right())

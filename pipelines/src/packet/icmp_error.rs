@@ -71,7 +71,8 @@ pub(crate) struct IcmpError {
 impl IcmpError {
     pub(crate) fn of(packet: &Packet) -> Option<Self> {
         let layers = &packet.layers;
-        let (l3, icmp_offset) = (usize::from(layers.l3), usize::from(layers.l4));
+        let l3 = usize::from(layers.l3);
+        let icmp_offset = usize::from(layers.l4);
         let frame = packet.data();
         let icmp_type = *frame.get(icmp_offset)?;
         let is_error = match layers.protocol {

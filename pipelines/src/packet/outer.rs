@@ -328,7 +328,8 @@ impl Template {
     pub fn write(&self, packet: &mut Packet, fields: PerPacket, gap: u16) -> Option<()> {
         let udp_len = u16::try_from(packet.len()).ok()?.checked_add(UDP_VXLAN_LEN)?;
         packet.push_front(u16::from(self.overhead()) + gap)?;
-        let (frame, gap) = (packet.data_mut(), gap.into());
+        let frame = packet.data_mut();
+        let gap = gap.into();
         match self {
             Self::V4(headers) => write_v4(headers, frame, fields, gap, udp_len),
             Self::V6(headers) => write_v6(headers, frame, fields, gap, udp_len),
@@ -351,7 +352,8 @@ fn write_v4(
     let csum_delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
     ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), csum_delta);
     let pseudo_sum = || {
-        let (source, destination) = (template.ip.source_address, template.ip.destination_address);
+        let source = template.ip.source_address;
+        let destination = template.ip.destination_address;
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
     };
     write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo_sum)
@@ -369,7 +371,8 @@ fn write_v6(
     ip.version_class_flow = (6 << 28 | u32::from(fields.class) << 20).into();
     ip.payload_length = datagram.into();
     let pseudo_sum = || {
-        let (source, destination) = (&template.ip.source_address, &template.ip.destination_address);
+        let source = &template.ip.source_address;
+        let destination = &template.ip.destination_address;
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     };
     write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo_sum)

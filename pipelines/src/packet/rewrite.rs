@@ -183,14 +183,15 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
         _ => return rewrite_echo_identifier(frame, headers, address_sums, old, new, is_partial),
     };
-    (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
+    ports.source = new.source.port.into();
+    ports.destination = new.destination.port.into();
     let Some(sum) = header_mut::<U16>(frame, csum_offset) else { return };
     if is_partial {
         *sum = checksum::update_partial(*sum, address_sums[0], address_sums[1]);
         return;
     }
-    let (old, new) =
-        (address_sums[0].combine(old.port_sum()), address_sums[1].combine(new.port_sum()));
+    let old = address_sums[0].combine(old.port_sum());
+    let new = address_sums[1].combine(new.port_sum());
     // A zero UDP checksum means none, and a computed zero is sent as all ones (RFC 768).
     if headers.protocol == protocol::TCP {
         *sum = checksum::update(*sum, old, new);

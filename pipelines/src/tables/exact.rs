@@ -76,7 +76,8 @@ impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
         let last = self.find_slot(K::VACANT).unwrap_or(WAYS) - 1;
         let value = self.values[slot];
         (self.keys[slot], self.values[slot]) = (self.keys[last], self.values[last]);
-        (self.keys[last], self.values[last]) = (K::VACANT, V::VACANT);
+        self.keys[last] = K::VACANT;
+        self.values[last] = V::VACANT;
         value
     }
 
@@ -203,7 +204,8 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         loop {
             let bucket = self.buckets.row_mut(index);
             if let Some(slot) = bucket.find_slot(K::VACANT) {
-                (bucket.keys[slot], bucket.values[slot]) = (key, value);
+                bucket.keys[slot] = key;
+                bucket.values[slot] = value;
                 self.len += 1;
                 return;
             }

@@ -94,8 +94,8 @@ impl Fragments {
         translation: Translation,
         now: Nanos,
     ) {
-        let (key, translation) =
-            (first.key(segment), Translation { first_payload_len: first.length, ..translation });
+        let key = first.key(segment);
+        let translation = Translation { first_payload_len: first.length, ..translation };
         self.datagrams[key.table_index()] = Some(Row { key, recorded_at: now, translation });
         let key = first.key(SegmentId::NONE);
         if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
@@ -160,7 +160,8 @@ impl Translation {
 
 impl Fragment {
     fn key(&self, segment: SegmentId) -> Key {
-        let (addrs, identification) = (self.addrs, self.identification);
+        let addrs = self.addrs;
+        let identification = self.identification;
         Key { segment, addrs, identification, protocol: self.headers.protocol }
     }
 }

@@ -46,7 +46,9 @@ const FREE_SLOT: u16 = u16::MAX;
 impl Ring {
     /// Builds the table; `None` if no candidate has a weight.
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
-        (candidates.len() < usize::from(FREE_SLOT)).then_some(())?;
+        if candidates.len() >= usize::from(FREE_SLOT) {
+            return None;
+        }
         let mut weighted_candidates: Vec<_> =
             (0..).zip(candidates).filter(|(_, candidate)| candidate.weight > 0).collect();
         // Sort by identity, so that the order of the list does not matter.
@@ -102,7 +104,8 @@ fn populate(permutations: &[Permutation]) -> Option<Vec<u16>> {
     let max_weight = permutations.iter().map(|permutation| permutation.weight).max()?;
     let mut cursors: Vec<_> =
         permutations.iter().map(|permutation| (permutation.offset, 0)).collect();
-    let (mut owners, mut free_slots) = (vec![FREE_SLOT; RING_SIZE], RING_SIZE);
+    let mut owners = vec![FREE_SLOT; RING_SIZE];
+    let mut free_slots = RING_SIZE;
     loop {
         for (index, (permutation, (next, credit))) in
             (0..).zip(permutations.iter().zip(&mut cursors))
@@ -117,7 +120,8 @@ fn populate(permutations: &[Permutation]) -> Option<Vec<u16>> {
             while owners[slot as usize] != FREE_SLOT {
                 slot = permutation.next_slot(slot);
             }
-            (owners[slot as usize], *next) = (index, permutation.next_slot(slot));
+            owners[slot as usize] = index;
+            *next = permutation.next_slot(slot);
             free_slots -= 1;
             if free_slots == 0 {
                 return Some(owners);

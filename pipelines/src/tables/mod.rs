@@ -160,7 +160,8 @@ impl Tables {
     /// Whether a learned address is still valid: it was seen within the ageing time, and its port has not been reused
     /// since.
     pub fn remembers(&self, row: &Row, now: Tick) -> bool {
-        let (port, segment) = (self.port(row.entry.port), row.key.segment());
+        let port = self.port(row.entry.port);
+        let segment = row.key.segment();
         let ageing = self.segment(segment).map_or(0, |segment| segment.ageing);
         port.generation == row.entry.generation
             && port.role.carries(segment)

@@ -95,7 +95,8 @@ pub struct Settings {
 impl Settings {
     /// The default settings for a protocol.
     pub const fn of(protocol: u8) -> Self {
-        let (balance, idle) = (Balance::Maglev, IdleTimeout::of(protocol));
+        let balance = Balance::Maglev;
+        let idle = IdleTimeout::of(protocol);
         Self { balance, affinity: None, idle, masquerade: false }
     }
 }
@@ -128,12 +129,13 @@ impl Services {
         published.sort_by_key(|(frontend, _)| *frontend);
         let mut listeners: Vec<_> = services.into_iter().collect();
         listeners.sort_by_key(|(listener, _)| *listener);
-        let (mut backends, mut backend_ranges) = (Vec::new(), Vec::new());
+        let mut backends = Vec::new();
+        let mut backend_ranges = Vec::new();
         let port_filter = Arc::<PortFilter>::default();
         for (Listener { protocol, .. }, service) in &listeners {
             for &Backend { socket, .. } in &service.backends {
-                let (backend, extra_ports) =
-                    (Listener { protocol: *protocol, socket }, service.extra_ports);
+                let backend = Listener { protocol: *protocol, socket };
+                let extra_ports = service.extra_ports;
                 backends.push(backend);
                 backend_ranges.extend((extra_ports > 0).then_some((backend, extra_ports)));
                 (0..=extra_ports)
@@ -330,7 +332,8 @@ impl Service {
     /// Extends the service to a port range. Each backend's port corresponds to the first port.
     #[must_use]
     pub fn for_ports(self, ports: &RangeInclusive<u16>) -> Self {
-        let (first, last) = (*ports.start(), *ports.end());
+        let first = *ports.start();
+        let last = *ports.end();
         Self { first, extra_ports: last.saturating_sub(first), ..self }
     }
 

@@ -179,7 +179,8 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     let mut backend_stats: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
     for listener in &snapshot.services.services {
         for backend in &listener.backends {
-            let (network, service) = (&*listener.network, &*listener.service);
+            let network = &*listener.network;
+            let service = &*listener.service;
             let name = crate::redact::name(&backend.backend);
             let labels = [("network", network), ("service", service), ("backend", name)];
             let (is_serving, connections) = backend_stats.entry(labels).or_default();

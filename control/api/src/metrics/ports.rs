@@ -97,7 +97,8 @@ impl NetworkTotals {
         let total_row = |(network, sum): (&String, &NetworkTotal)| {
             let all_counters = sum.ports.iter().flatten().chain([&sum.removed_ports]);
             let counts = sum_counters(&all_counters.cloned().collect::<Vec<_>>());
-            let (port, network) = (String::new(), network.clone());
+            let port = String::new();
+            let network = network.clone();
             Row { port, network, ports_up: sum.ports_up, counts }
         };
         self.0.iter().map(total_row).collect()

@@ -61,7 +61,8 @@ fn show_route(topic: Topic, path: &str) -> Operation {
 
 fn object_routes(kind: Kind) -> Vec<Operation> {
     let (segment, topic) = segment_and_topic(kind);
-    let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
+    let list_path = format!("/v1/{segment}");
+    let item_path = format!("/v1/{segment}/{{name}}");
     let object_schema = || schema_ref(&kind.to_string());
     let mut create_schema = kind.schema().to_json();
     // The API addresses a remote endpoint by name, so its schema must require `name`.

@@ -80,7 +80,9 @@ fn object_schema(table: &Schema) -> Value {
 
 fn generator(contract: Contract) -> SchemaGenerator {
     let mut settings = SchemaSettings::draft2020_12();
-    (settings.contract, settings.meta_schema, settings.inline_subschemas) = (contract, None, true);
+    settings.contract = contract;
+    settings.meta_schema = None;
+    settings.inline_subschemas = true;
     settings.into_generator()
 }
 

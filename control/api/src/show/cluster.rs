@@ -74,7 +74,8 @@ impl Convergence {
         delays_us.sort_unstable();
         let delay_at = |index: usize| delays_us.get(index).copied().unwrap_or_default();
         let changes = delays_us.len();
-        let (median_us, slowest_us) = (delay_at(changes / 2), delay_at(changes.saturating_sub(1)));
+        let median_us = delay_at(changes / 2);
+        let slowest_us = delay_at(changes.saturating_sub(1));
         Self { changes, median_us, slowest_us, unreached }
     }
 }
@@ -82,7 +83,8 @@ impl Convergence {
 impl View {
     /// Builds the view from the last state received from the managers.
     pub fn of(daemon: &Daemon) -> Self {
-        let (cluster, local_fingerprint) = (daemon.known_of_cluster(), daemon.fingerprint());
+        let cluster = daemon.known_of_cluster();
+        let local_fingerprint = daemon.fingerprint();
         let members = cluster.members.iter().map(|(&host, member)| {
             let (state, state_for) = match daemon.liveness(host) {
                 _ if member.fingerprint == local_fingerprint => (Liveness::Alive, None),

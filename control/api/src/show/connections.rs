@@ -60,7 +60,8 @@ pub struct Connection {
 impl View {
     /// Builds the view, with at most `limit` connections.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let (table, now) = (switch.plane.connections(), switch.plane.now().tick());
+        let table = switch.plane.connections();
+        let now = switch.plane.now().tick();
         let network_names = switch.inventory.model().segments();
         let tables = switch.plane.tables();
         let to_row = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
@@ -78,7 +79,8 @@ impl View {
                 state: state_label(phase).to_owned(),
             }
         };
-        let (mut connections, mut omitted) = (Vec::new(), 0);
+        let mut connections = Vec::new();
+        let mut omitted = 0;
         let mut client_counts: HashMap<Neighbor, usize> = HashMap::new();
         for entry in table.iter(now) {
             *client_counts.entry(tables.client_of(&entry.0)).or_default() += 1;

@@ -225,7 +225,8 @@ impl Balanced {
 }
 
 pub(crate) fn port_counts_of(port: &Port) -> Counts {
-    let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
+    let xdp = port.program().map(Xdp::from);
+    let af_xdp = port.sockets().map(AfXdp::from);
     Counts { xdp, af_xdp, ..sum_counters(&port.counters) }
 }
 

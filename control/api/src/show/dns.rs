@@ -92,7 +92,9 @@ impl View {
         let limit_note = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;
-        let (cache_len, under_way, containers) = (self.cached, self.under_way, self.containers);
+        let cache_len = self.cached;
+        let under_way = self.under_way;
+        let containers = self.containers;
         table.with_footer(format!(
             "{limit_note}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
              {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \

@@ -102,7 +102,8 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
 fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let networks = switch.inventory.model().segments();
     let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
-    let (now, tables) = (switch.plane.now().tick(), switch.plane.tables());
+    let now = switch.plane.now().tick();
+    let tables = switch.plane.tables();
     switch.plane.fdb().iter().filter_map(move |row| {
         let port = *ports.get(&row.entry.port)?;
         (tables.port(row.entry.port).generation == row.entry.generation).then(|| Station {

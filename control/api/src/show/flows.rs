@@ -61,7 +61,8 @@ impl View {
         let (flows, ports) = Default::default();
         let mut view = Self { flows, total: 0, capacity: flows::SLOTS, ports, unavailable };
         let Some(sweeper) = switch.plane.offloaded() else { return view };
-        let (devices, tables) = (sweeper.devices(), switch.plane.tables());
+        let devices = sweeper.devices();
+        let tables = switch.plane.tables();
         let ports: HashMap<_, _> = switch.inventory.model().ports().collect();
         let name_of_port = |port| ports.get(&port).map(|name| (*name).to_owned());
         let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
@@ -93,7 +94,9 @@ impl View {
             .right("bytes", |flow| flow.bytes)
             .build();
         let hint = if self.total > self.flows.len() { "; raise --limit to show all" } else { "" };
-        let (total, capacity, ports) = (self.total, self.capacity, self.ports.len());
+        let total = self.total;
+        let capacity = self.capacity;
+        let ports = self.ports.len();
         format!("{table}\n{total} of {capacity} flows, {ports} ports with offload{hint}\n")
     }
 }

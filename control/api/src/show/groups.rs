@@ -58,7 +58,8 @@ impl View {
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
-        let (rows, now) = (|| switch.snooper().rows(), Duration::from(switch.plane.now()));
+        let rows = || switch.snooper().rows();
+        let now = Duration::from(switch.plane.now());
         let to_listener = |row: Row| Listener {
             network: networks.get(&row.segment).cloned().unwrap_or_default(),
             group: row.group.map(|group| group.to_string()),

@@ -70,7 +70,8 @@ impl Row {
 impl View {
     /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let (model, tables) = (switch.inventory.model(), switch.plane.tables());
+        let model = switch.inventory.model();
+        let tables = switch.plane.tables();
         let endpoint_acls = model.endpoints.values().filter_map(|endpoint| {
             let compiled = tables.port(endpoint.id).policy.as_ref()?.rules.as_deref()?;
             let spec = &endpoint.spec;

@@ -59,7 +59,8 @@ impl View {
 }
 
 pub(crate) fn sa_rows(switch: &Switch) -> impl Iterator<Item = Sa> {
-    let (peers, paths) = (switch.inventory.model().peers.values(), switch.ways());
+    let peers = switch.inventory.model().peers.values();
+    let paths = switch.ways();
     peers.flat_map(|peer| {
         let inbound = paths.inbound(peer.id).map(|sa| inbound_row(&peer.spec.name, sa));
         let outbound = paths.sealing(peer.id).into_iter().flat_map(|sealing| sealing.iter());

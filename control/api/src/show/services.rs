@@ -131,7 +131,8 @@ impl View {
             }
         }
         for (conntrack_key, service, backend) in connections {
-            let (key, port) = (key_of(conntrack_key, service, backend), service.port());
+            let key = key_of(conntrack_key, service, backend);
+            let port = service.port();
             let find_row = |address: Option<IpAddr>| {
                 let (_, range) =
                     ranges.range((key, address, 0)..=(key, address, port)).next_back()?;
@@ -211,7 +212,8 @@ impl Backend {
 /// One row for each address and port of a service. A service without VIPs has a row for each IP
 /// version of its network.
 fn listener_rows(switch: &Switch, service: &Service) -> Vec<Listener> {
-    let (model, spec) = (switch.inventory.model(), &service.spec);
+    let model = switch.inventory.model();
+    let spec = &service.spec;
     let network = model.networks.get(&spec.network);
     let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
     let has_family = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
@@ -272,7 +274,8 @@ fn backend_rows(
     v4: bool,
     published: Option<Published>,
 ) -> Vec<Backend> {
-    let (model, segment) = (switch.inventory.model(), service.segment);
+    let model = switch.inventory.model();
+    let segment = service.segment;
     let weighted_backends = model.weighted_backends(service).zip(&service.standings);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
         let resolved = model.backend(segment, &backend.place, (v4, port.port));

@@ -58,7 +58,8 @@ impl View {
                 observers.map_or((false, false), |w| (w.teller.is_some(), w.recorder.is_some()))
             })?;
             let counters = handle.counters();
-            let (batches, packets) = (counters.batches.read(), counters.packets.read());
+            let batches = counters.batches.read();
+            let packets = counters.packets.read();
             let asleep_ns = counters.asleep_ns.read();
             Ok(Worker {
                 worker: handle.id().0,

@@ -65,7 +65,8 @@ pub fn group_id(group: &str) -> Option<u32> {
 /// The role of the client of `stream`. The users in `viewers` have read-only access.
 pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     let Ok(peer) = stream.peer_cred() else { return Role::Stranger };
-    let (uid, gid) = (peer.uid(), peer.gid());
+    let uid = peer.uid();
+    let gid = peer.gid();
     if uid == 0 {
         return Role::Root;
     }

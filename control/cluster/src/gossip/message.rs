@@ -147,7 +147,8 @@ impl MessageHeader {
     /// A hello message, which only announces the sender's identity. The sequence number is set when it is sent.
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let state = MemberState::new(State::Alive, 0);
-        let (sequence, incarnation) = (U64::ZERO, incarnation.into());
+        let sequence = U64::ZERO;
+        let incarnation = incarnation.into();
         Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, indirect_peer: to }
     }
 

@@ -202,14 +202,17 @@ impl Detector {
         let local_host = self.foca.identity().host();
         for &host in hosts.iter().filter(|&&host| host != local_host) {
             self.hosts.entry(host).or_insert_with(|| {
-                let (liveness, has_returned) = (Liveness::Suspect, false);
+                let liveness = Liveness::Suspect;
+                let has_returned = false;
                 self.changes.push(LivenessChange { host, liveness, has_returned });
-                let (id, state) = (GossipId::new(host, 0), MemberState::new(State::Alive, 0));
+                let id = GossipId::new(host, 0);
+                let state = MemberState::new(State::Alive, 0);
                 let replay_window = (0, Window::new(DEFAULT_SIZE));
                 Host { id, liveness, state, replay_window, is_hello_answered: false }
             });
         }
-        (self.next_hello_at, self.is_stable) = (self.runtime.now, false);
+        self.next_hello_at = self.runtime.now;
+        self.is_stable = false;
         self.flush_changes();
     }
 
@@ -430,7 +433,8 @@ impl Detector {
             |host: &&Host| host.id.boot_epoch == 0 || host.liveness == Liveness::Dead;
         let unresponsive_count = self.hosts.values().filter(is_unresponsive).count();
         let last_host = self.last_hello_to;
-        let (before, after) = (self.hosts.range(..=last_host), self.hosts.range(last_host..));
+        let before = self.hosts.range(..=last_host);
+        let after = self.hosts.range(last_host..);
         let round_robin = after.skip_while(|(host, _)| **host == last_host).chain(before);
         let unresponsive_hosts = round_robin.map(|(_, host)| host).filter(is_unresponsive);
         for host in unresponsive_hosts.take(unresponsive_count.div_ceil(HELLO_ROUNDS_PER_CYCLE)) {
@@ -454,10 +458,11 @@ impl SwimRuntime {
 
 impl Host {
     fn check_replay(&mut self, header: &MessageHeader) -> Result<(), Rejection> {
-        let (boot_epoch, (window_epoch, window)) =
-            (header.from.boot_epoch.get(), &mut self.replay_window);
+        let boot_epoch = header.from.boot_epoch.get();
+        let (window_epoch, window) = &mut self.replay_window;
         if boot_epoch > *window_epoch {
-            (*window_epoch, *window) = (boot_epoch, Window::new(DEFAULT_SIZE));
+            *window_epoch = boot_epoch;
+            *window = Window::new(DEFAULT_SIZE);
         }
         let is_replay =
             boot_epoch < *window_epoch || window.advance(header.sequence.get()).is_err();

@@ -346,7 +346,8 @@ impl PortOwner {
 impl Network {
     fn definition(&self, name: &str) -> NetworkDefinition {
         let subnets = self.subnets.iter().map(|subnet| subnet.prefix).collect();
-        let (name, settings) = (name.to_owned(), self.settings.clone());
+        let name = name.to_owned();
+        let settings = self.settings.clone();
         NetworkDefinition { name, vni: self.vni, subnets, settings }
     }
 

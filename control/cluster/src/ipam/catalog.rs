@@ -168,7 +168,8 @@ impl SwarmObject {
 impl CatalogChange {
     /// Encodes this change as an allocation request for the managers.
     pub fn to_request(&self) -> AllocRequest {
-        let (name, settings) = (CHANGE_REQUEST_NAME.to_owned(), to_json(self));
+        let name = CHANGE_REQUEST_NAME.to_owned();
+        let settings = to_json(self);
         AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
     }
 

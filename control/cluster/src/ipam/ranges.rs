@@ -99,7 +99,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// The count of allocated and quarantined numbers in a range.
     pub fn taken(&self, (first, last): Range) -> u128 {
         let overlap_size = |(&start, block): (&u128, &Block<Holder>)| {
-            let (start, end) = (start.max(first), block.last.min(last));
+            let start = start.max(first);
+            let end = block.last.min(last);
             end.checked_sub(start).map_or(0, |span| span.saturating_add(1))
         };
         self.blocks.range(..=last).map(overlap_size).fold(0, u128::saturating_add)

@@ -124,7 +124,8 @@ pub fn rebalance(
     let unclaimed_ips =
         active_leases.filter(|(address, _)| !blocks.iter().any(|block| block.contains(*address)));
     let unclaimed: Vec<IpAddr> = unclaimed_ips.map(|(address, _)| *address).collect();
-    let (mut requests, mut idle_blocks) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut idle_blocks = Vec::new();
     for family in [Family::V4, Family::V6] {
         let mut free_count = ipam.left_to_choose(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);

@@ -66,8 +66,8 @@ impl AdminClient {
     pub(crate) async fn rotate_ca(self) -> Result<Rotated, MaintenanceError> {
         let (authority, _) =
             self.managers.call_mutating(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
-        let (id, deadline) =
-            (self.credentials.admission.host, Instant::now() + CA_ROTATION_TIMEOUT);
+        let id = self.credentials.admission.host;
+        let deadline = Instant::now() + CA_ROTATION_TIMEOUT;
         let mut pending = self.credentials.view.members;
         pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
         while !pending.is_empty() && Instant::now() < deadline {

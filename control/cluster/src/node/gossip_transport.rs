@@ -100,7 +100,8 @@ fn run_gossip_loop(
     events: &UnboundedSender<NodeEvent>,
 ) {
     let waker = Waker::from(Arc::clone(wakeup));
-    let (mut reported, mut reported_at) = (0, transport.started);
+    let mut reported = 0;
+    let mut reported_at = transport.started;
     loop {
         match configs.poll_recv(&mut Context::from_waker(&waker)) {
             Poll::Ready(Some(config)) => transport.configure(config),
@@ -119,7 +120,8 @@ fn run_gossip_loop(
             let _ = events.send(NodeEvent::Liveness(change));
         }
         if transport.rejected_count > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL {
-            (reported, reported_at) = (transport.rejected_count, Instant::now());
+            reported = transport.rejected_count;
+            reported_at = Instant::now();
             let _ = events.send(NodeEvent::GossipRejected(reported));
         }
         if is_batch_full {
@@ -161,7 +163,8 @@ impl GossipTransport {
 
     fn configure(&mut self, GossipConfig { hosts, keyring, probes_slowly }: GossipConfig) {
         self.detector.set_slow_probing(probes_slowly);
-        (self.hosts, self.cipher) = (hosts, GossipCipher::new(&keyring));
+        self.hosts = hosts;
+        self.cipher = GossipCipher::new(&keyring);
         // Without a gossip key no message can be encrypted, so the failure detector gets no hosts to probe.
         let hosts = self.hosts.keys().copied().filter(|_| self.cipher.can_seal());
         self.detector.set_members(&hosts.collect(), self.started.elapsed());

@@ -107,7 +107,8 @@ impl Health {
             }
         });
         let expires_in = difference_ms(node.issued_at + LIFETIME, since_epoch()) / 1_000;
-        let (epoch, members) = (node.epoch.0, members.collect());
+        let epoch = node.epoch.0;
+        let members = members.collect();
         Self { problem, epoch, certificate_expires_in: Some(expires_in), members }
     }
 }

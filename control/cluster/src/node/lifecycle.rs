@@ -134,7 +134,8 @@ impl LocalNode {
         let seeds = watch::Sender::new(credentials.seeds.clone());
         let session = ManagerSession { managers, seeds, last_warning: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
-        let (host, trust) = (credentials.admission.host, member_rpc.trust.clone());
+        let host = credentials.admission.host;
+        let trust = member_rpc.trust.clone();
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
         let status = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
         let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), status));
@@ -178,7 +179,8 @@ impl LocalNode {
         // Deletes any Raft log left over from a previous cluster or from a failed `init`.
         Manager::delete_log(&node.resources.directory);
         let manager = node.start_raft().await?;
-        let (address, member) = (info.address, info.into_manager_entry(&node.resources.identity));
+        let address = info.address;
+        let member = info.into_manager_entry(&node.resources.identity);
         let change = Change::Found { authority, member, secrets: new_join_secrets() };
         manager.initialize(address, change).await?;
         node.store_credentials()?;
@@ -247,7 +249,8 @@ impl LocalNode {
 
     /// Updates the list of manager addresses to try, sorted so that this host and live managers come first.
     fn update_managers(&self) {
-        let (mut managers, peers) = (self.credentials.manager_addresses(), self.peer_addresses());
+        let mut managers = self.credentials.manager_addresses();
+        let peers = self.peer_addresses();
         let live_peers: Vec<_> =
             self.hosts_with_liveness(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
         managers
@@ -336,7 +339,8 @@ impl LocalNode {
     fn reconcile_node_info(&mut self) {
         let entry = self.credentials.view.members.get(&self.host_id());
         let update = self.node_info.as_ref().zip(entry).map(|(info, entry)| {
-            let (address, underlay) = (info.address, info.underlay.clone());
+            let address = info.address;
+            let underlay = info.underlay.clone();
             let version = version_to_report(entry, &self.credentials.view.members);
             Member { address, underlay, version, ..entry.clone() }
         });
@@ -351,8 +355,10 @@ impl LocalNode {
     fn spawn_report(&self, member: Member, entry: &Member) -> JoinSet<()> {
         let old_addr = entry.address;
         let rpc = MemberRpc { timeout: PROBE_TIMEOUT, ..self.member_rpc.clone() };
-        let (credentials, identity) = (self.credentials.clone(), self.resources.identity.clone());
-        let (session, events) = (self.session.clone(), self.event_sender.clone());
+        let credentials = self.credentials.clone();
+        let identity = self.resources.identity.clone();
+        let session = self.session.clone();
+        let events = self.event_sender.clone();
         spawn_owned(async move {
             let has_moved = old_addr != member.address;
             if has_moved && has_duplicate_at(old_addr, &rpc, &credentials, &identity).await {
@@ -365,7 +371,8 @@ impl LocalNode {
 
     /// Asks the managers to remove this host. If it is the cluster's only member, no request is sent.
     pub(crate) async fn leave(&self) -> Result<(), Error> {
-        let (host, view) = (self.host_id(), &self.credentials.view);
+        let host = self.host_id();
+        let view = &self.credentials.view;
         if view.members.keys().eq([&host]) {
             return Ok(());
         }
@@ -398,7 +405,8 @@ impl LocalNode {
     /// Fetches this host's grants again and reports its networks, because a cluster recovery may have lost both.
     fn resync_grants(&mut self) {
         self.start_alloc_client();
-        let (alloc_requests, events) = (self.alloc_requests.clone(), self.event_sender.clone());
+        let alloc_requests = self.alloc_requests.clone();
+        let events = self.event_sender.clone();
         self.tasks.alloc_client.spawn_local(async move {
             loop {
                 let (reply_to, result) = oneshot::channel();
@@ -447,7 +455,8 @@ impl LocalNode {
     }
 
     fn restart_view_polling(&mut self) {
-        let (view, events) = (self.credentials.view.clone(), self.event_sender.clone());
+        let view = self.credentials.view.clone();
+        let events = self.event_sender.clone();
         self.tasks.view_polling = spawn_owned(self.session.clone().poll_views(view, events));
     }
 
@@ -475,7 +484,8 @@ impl LocalNode {
     }
 
     pub(crate) fn admin_client(&self) -> AdminClient {
-        let (credentials, member_rpc) = (self.credentials.clone(), self.member_rpc.clone());
+        let credentials = self.credentials.clone();
+        let member_rpc = self.member_rpc.clone();
         AdminClient { credentials, member_rpc, managers: self.session.managers.clone() }
     }
 }

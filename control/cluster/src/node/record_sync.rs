@@ -57,7 +57,8 @@ impl SyncTasks {
                 continue;
             }
             let transport = connect(host, address)?;
-            let (replica, events) = (Rc::clone(&self.replica), self.events.clone());
+            let replica = Rc::clone(&self.replica);
+            let events = self.events.clone();
             let (subscriptions, updates) = watch::channel(subscriptions);
             let task = spawn_owned(async move {
                 let on_records = |host, records| _ = events.send(NodeEvent::Records(host, records));
@@ -84,7 +85,8 @@ async fn publish_local_records(
     replica: Rc<ReplicaStore>,
     events: UnboundedSender<NodeEvent>,
 ) {
-    let (mut updates, mut networks) = (local_records.subscribe(), BTreeSet::new());
+    let mut updates = local_records.subscribe();
+    let mut networks = BTreeSet::new();
     loop {
         let records = updates.borrow_and_update().clone();
         if let Some(records) = records {

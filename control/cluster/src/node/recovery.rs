@@ -50,8 +50,9 @@ impl StagedRecovery {
             MemberSurvey::new(&state, &info, previous.map(|node| &node.credentials), identity)?;
         let allocations = survey.merge_member_state(&mut state, previous).await?;
         let epoch = survey.member_rpc.trust.epoch().next(since_epoch());
-        let (listen, address, member) =
-            (info.listen, info.address, info.into_manager_entry(identity));
+        let listen = info.listen;
+        let address = info.address;
+        let member = info.into_manager_entry(identity);
         let host = state.begin_epoch(epoch, member, &allocations)?;
 
         // A staged log may remain from a failed attempt.

@@ -115,8 +115,9 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, handler
             continue;
         }
         let limiter_to_refund = is_rate_limited.then(|| Rc::clone(&limiter));
-        let (tls, handler, tracker) =
-            (Arc::clone(&tls), Rc::clone(&handler), Rc::clone(&connections));
+        let tls = Arc::clone(&tls);
+        let handler = Rc::clone(&handler);
+        let tracker = Rc::clone(&connections);
         let task = tasks.spawn_local(async move {
             let mut host = None;
             if let Ok(Ok((stream, caller))) =

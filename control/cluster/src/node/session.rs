@@ -45,9 +45,11 @@ impl ManagerSession {
     /// Long-polls the managers in turn, and sends each new view as an event.
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
         // Lowers the stored revision so that the whole view is fetched again, because an older heddle may have stored only part of it.
-        (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
+        view.revision = view.revision.saturating_sub(1);
+        view.is_whole = false;
         // The connection to each manager stays open while others are polled, which saves a TLS handshake per poll.
-        let (mut failures, mut clients) = (0, BTreeMap::new());
+        let mut failures = 0;
+        let mut clients = BTreeMap::new();
         for attempt in 0.. {
             let managers = self.managers.addresses.borrow().clone();
             let address = managers[attempt % managers.len()];
@@ -156,12 +158,14 @@ impl ManagerSession {
 
 /// Reports this host's member entry to the managers, with backoff. The caller drops the task once the cluster view has the entry.
 pub(crate) async fn report_node_info(session: ManagerSession, member: Member) {
-    let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
+    let mut pause = MIN_REPORT_INTERVAL;
+    let mut last_refusal = String::new();
     loop {
         // Reports to all managers, because there may be no leader while they cannot reach each other.
         let managers = session.managers.addresses.borrow().clone();
         let seeds = session.seeds.borrow().clone();
-        let (mut contacted, mut requests) = (BTreeSet::new(), JoinSet::new());
+        let mut contacted = BTreeSet::new();
+        let mut requests = JoinSet::new();
         for seed in managers.into_iter().map(Seed::Address).chain(seeds) {
             let addresses = seed.resolve().await.unwrap_or_default();
             for to in addresses.into_iter().filter(|to| contacted.insert(*to)) {

@@ -72,7 +72,8 @@ impl LocalStatus {
 
     pub(crate) fn get(&self, authority: Fingerprint, seen_as: IpAddr, has_quorum: bool) -> Status {
         let Self { identity, boot_epoch, .. } = *self;
-        let (revision, time) = (self.view.borrow().revision, since_epoch());
+        let revision = self.view.borrow().revision;
+        let time = since_epoch();
         Status { identity, boot_epoch, revision, authority, time, seen_as, has_quorum }
     }
 
@@ -117,7 +118,8 @@ impl MemberRpc {
         body: impl Serialize + Copy + 'static,
     ) -> BTreeMap<HostId, T> {
         let mut hosts = hosts.into_iter();
-        let (mut calls, mut responses) = (JoinSet::new(), BTreeMap::new());
+        let mut calls = JoinSet::new();
+        let mut responses = BTreeMap::new();
         loop {
             for (id, address) in hosts.by_ref().take(MAX_CONCURRENT_REQUESTS - calls.len()) {
                 let member_rpc = self.clone();

@@ -65,7 +65,8 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// This host's entry as the manager of a new or recovered cluster.
     pub(super) fn into_manager_entry(self, identity: &Identity) -> Member {
-        let (Self { name, address, underlay, .. }, fingerprint) = (self, identity.fingerprint());
+        let Self { name, address, underlay, .. } = self;
+        let fingerprint = identity.fingerprint();
         Member { name, role: Role::Manager, address, underlay, fingerprint, version: VERSION }
     }
 }
@@ -225,7 +226,8 @@ impl Thread {
         let runtime = runtime.map_err(system_error)?;
         let thread_main = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
-            let (local_records, grants) = (Rc::default(), Rc::new(grants));
+            let local_records = Rc::default();
+            let grants = Rc::new(grants);
             let gossip = Rc::new(gossip);
             let resources = NodeResources { identity, directory, local_records, grants, gossip };
             let local_records = Rc::clone(&resources.local_records);
@@ -343,7 +345,8 @@ struct EventLoop {
 
 impl EventLoop {
     fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
-        let (admin_tasks, reconcile_at) = (JoinSet::new(), Instant::now());
+        let admin_tasks = JoinSet::new();
+        let reconcile_at = Instant::now();
         Self { resources, events, local_node: None, admin_tasks, clone_source: None, reconcile_at }
     }
 

@@ -137,9 +137,10 @@ impl HostClaims {
         authority: &CertificateDer<'_>,
         now: Duration,
     ) -> Result<Self, Error> {
-        let (certificate, anchor) =
-            (EndEntityCert::try_from(peer_cert)?, anchor_from_trusted_cert(authority)?);
-        let (time, usage) = (UnixTime::since_unix_epoch(now), KeyUsage::client_auth());
+        let certificate = EndEntityCert::try_from(peer_cert)?;
+        let anchor = anchor_from_trusted_cert(authority)?;
+        let time = UnixTime::since_unix_epoch(now);
+        let usage = KeyUsage::client_auth();
         certificate.verify_for_usage(ALGORITHMS, &[anchor], &[], time, usage, None, None)?;
         certificate.valid_dns_names().find_map(Self::parse).ok_or(Error::NoHost)
     }

@@ -56,7 +56,8 @@ impl ClusterTrust {
         chain: &[CertificateDer<'_>],
         now: Duration,
     ) -> Result<Authenticated, Error> {
-        let (mut anchors, mut epoch) = (self.anchors(), epoch_of(leaf));
+        let mut anchors = self.anchors();
+        let mut epoch = epoch_of(leaf);
         let claims = match HostClaims::of(leaf, &anchors.ca_cert, now) {
             Ok(claims) => claims,
             Err(error) => {

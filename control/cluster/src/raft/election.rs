@@ -98,11 +98,12 @@ impl Manager {
         if !membership.voter_ids().any(|voter| voter == self.host_id) {
             return false;
         }
-        let (started, mut responses) = (Instant::now(), JoinSet::new());
+        let started = Instant::now();
+        let mut responses = JoinSet::new();
         for voter in membership.voter_ids().filter(|voter| *voter != self.host_id) {
             let Some(node) = membership.get_node(&voter) else { continue };
-            let (mut link, request) =
-                (connect(voter, node), PreVote { last_log: self.last_log_id() });
+            let mut link = connect(voter, node);
+            let request = PreVote { last_log: self.last_log_id() };
             responses.spawn_local(async move {
                 // An older manager that does not support pre-votes counts as voting no.
                 let response = link.call(PRE_VOTE_PATH, &request).await;

@@ -172,7 +172,8 @@ impl LogStore {
     }
 
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
-        let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
+        let snapshot = self.snapshot();
+        let log = self.0.log.borrow();
         let snapshot_members = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
         let snapshot_id = snapshot_members.and_then(|stored| *stored.log_id());
         let entries = log.entries.values().map(|cached| &cached.entry);

@@ -84,7 +84,8 @@ impl Manager {
         let machine = StateMachine::new(log.clone())?;
         let is_sole_voter = log.is_sole_voter(host_id);
         log.reset_leader_vote(host_id)?;
-        let (config, transport) = (Arc::new(config(interval)), RaftTransport(connect));
+        let config = Arc::new(config(interval));
+        let transport = RaftTransport(connect);
         let raft =
             Raft::new(host_id, config, transport, log, machine.clone()).await.map_err(Box::new)?;
         if is_sole_voter {
@@ -180,7 +181,8 @@ impl Manager {
 
     /// On the leader, keeps the Raft voters equal to the managers. It never returns.
     pub(crate) async fn reconcile_voters(self) {
-        let (mut views, mut role) = (self.machine.counters.subscribe(), self.raft.server_metrics());
+        let mut views = self.machine.counters.subscribe();
+        let mut role = self.raft.server_metrics();
         loop {
             let has_snapshot = self.machine.is_kept();
             if !has_snapshot && self.machine.state().roster.authority().is_some() {
@@ -261,7 +263,8 @@ impl Manager {
         if metrics.current_leader != Some(self.host_id) {
             return !metrics.state.is_leader();
         }
-        let (state, membership) = (|| self.machine.state(), metrics.membership_config.membership());
+        let state = || self.machine.state();
+        let membership = metrics.membership_config.membership();
         // A leader that is no longer in the Raft membership only has to wait until it steps down, at openraft's next tick.
         if state().roster.members().is_empty() || membership.get_node(&self.host_id).is_none() {
             return false;

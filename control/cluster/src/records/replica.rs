@@ -172,7 +172,8 @@ impl ReplicaStore {
         if (&state.scope.peers, &state.scope.epochs) == (&peers, &epochs) {
             return BTreeSet::new();
         }
-        (state.scope.peers, state.scope.epochs) = (peers, epochs);
+        state.scope.peers = peers;
+        state.scope.epochs = epochs;
         let mut changed_hosts = state.update_active_sets();
         drop(state);
         // Hosts with missing record sets are reported as changed too, because they may have left the networks in question.
@@ -200,7 +201,8 @@ impl ReplicaStore {
 
     /// The records in a host's currently valid record sets. Only records that changed since the last call are decoded.
     pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
-        let (state, mut decoded) = (self.state.borrow(), self.decoded_cache.borrow_mut());
+        let state = self.state.borrow();
+        let mut decoded = self.decoded_cache.borrow_mut();
         let DecodedRecords { sets: old_sets, mut records, .. } =
             decoded.remove(&host).unwrap_or_default();
         let sets = state.sets_of(host).filter(|(_, stored)| stored.is_active);
@@ -259,7 +261,8 @@ impl ReplicaStore {
         let known = request.known.filter(|known| known.boot_epoch == state.version.boot_epoch);
         let may_receive = |vni: &u32| state.scope.may_receive(requester, *vni);
         let version = request.networks.keys().all(may_receive).then_some(state.version);
-        let (mut response, mut bytes) = (SyncResponse { version, sets: Vec::new() }, 0);
+        let mut response = SyncResponse { version, sets: Vec::new() };
+        let mut bytes = 0;
         let is_relay = request.wants_relayed_sets();
         let candidates = if is_relay { state.sets.range(..) } else { state.sets_of(local_host) };
         for (source, stored) in candidates {
@@ -291,7 +294,8 @@ impl ReplicaStore {
     /// Verifies and applies an update of a set. Returns whether the set has changed.
     pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, SetError> {
         let mut state = self.state.borrow_mut();
-        let (source, empty_set) = (delta.source, RecordSet::default());
+        let source = delta.source;
+        let empty_set = RecordSet::default();
         let old_set = state.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
         let is_subscribed = state.scope.local_records.networks.contains(&source.vni);
         if source.host == state.scope.host || !is_subscribed || old_set.version >= delta.version {
@@ -405,7 +409,8 @@ impl StoreState {
 
     /// Signs the changed record sets of this host's current and recently left networks. Returns whether any set has changed.
     fn sign_local_sets(&mut self) -> Result<bool, SetError> {
-        let (host, empty_set) = (self.scope.host, RecordSet::default());
+        let host = self.scope.host;
+        let empty_set = RecordSet::default();
         let next_version = SetVersion { number: self.version.number + 1, ..self.version };
         let mut sets = Vec::new();
         for (vni, items) in self.pending_changes()? {
@@ -446,7 +451,9 @@ impl StoreState {
     }
 
     fn insert_set(&mut self, source: RecordSetId, set: RecordSet) {
-        let (size_bytes, epoch, updated_at) = (set.size_bytes(), set.epoch(), Instant::now());
+        let size_bytes = set.size_bytes();
+        let epoch = set.epoch();
+        let updated_at = Instant::now();
         let is_active = self.scope.is_valid_set(source, epoch);
         // An inactive set was not relayed, so its version history is dropped.
         let active_set = self.sets.remove(&source).filter(|stored| stored.is_active);

@@ -178,7 +178,8 @@ impl RecordSet {
         let entries = leaves.flat_map(|leaf| leaf.entries.iter());
         let entries = entries.filter(|(_, entry)| is_newer(entry.changed_in));
         let entries = entries.map(|(key, entry)| (key.clone(), entry.clone())).collect();
-        let (is_whole, signature) = (known.is_none(), signature.clone());
+        let is_whole = known.is_none();
+        let signature = signature.clone();
         SetDelta { source, version, oldest, is_whole, entries, signature }
     }
 
@@ -262,8 +263,8 @@ impl RecordSet {
             return Ok(());
         };
         let json = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
-        let (digest, size) =
-            (digest(&SHA256, &json).as_ref().to_vec(), LEAF_OVERHEAD_BYTES + max_heap_bytes(&json));
+        let digest = digest(&SHA256, &json).as_ref().to_vec();
+        let size = LEAF_OVERHEAD_BYTES + max_heap_bytes(&json);
         let tombstones = entries.values().filter(|entry| entry.item.is_none()).count();
         self.leaves.insert(index, Arc::new(Leaf { entries, digest, changed_in, tombstones, size }));
         Ok(())

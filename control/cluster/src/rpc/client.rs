@@ -49,7 +49,8 @@ impl RpcClient {
     /// Changes the host's address, and closes the connection to the old one.
     pub(crate) fn set_address(&mut self, to: SocketAddr) {
         if self.to != to {
-            (self.to, self.connection) = (to, None);
+            self.to = to;
+            self.connection = None;
         }
     }
 
@@ -60,7 +61,8 @@ impl RpcClient {
 
     /// Opens the connection ahead of a request, so that the caller can tell a connect error from an error after the request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
-        (self.connection, self.is_unused) = (Some(self.connect_in_time().await?), true);
+        self.connection = Some(self.connect_in_time().await?);
+        self.is_unused = true;
         Ok(())
     }
 

@@ -54,7 +54,8 @@ impl ManagerClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<(T, SocketAddr), RpcError> {
-        let (started, may_have_arrived) = (Instant::now(), Cell::new(false));
+        let started = Instant::now();
+        let may_have_arrived = Cell::new(false);
         let attempt = async |to| {
             let mut client = self.client_for(to, started);
             client.open().await?;
@@ -94,7 +95,8 @@ pub(crate) async fn try_each_manager<T>(
         managers.get(attempts.next()? % managers.len().max(1)).copied()
     };
     let failover = async {
-        let (mut to, mut unusable) = (next_manager()?, BTreeSet::new());
+        let mut to = next_manager()?;
+        let mut unusable = BTreeSet::new();
         loop {
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,

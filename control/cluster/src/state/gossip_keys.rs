@@ -77,7 +77,8 @@ impl GossipKeyring {
             Some(Step::Add) => {
                 self.keys.retain(|key| key.number == self.primary);
                 self.keys.push(Key { number: newest_number.wrapping_add(1), secret });
-                (self.is_rotation_requested, self.rotated_at) = (false, now);
+                self.is_rotation_requested = false;
+                self.rotated_at = now;
                 // The very first key becomes primary at once.
                 if let [only] = &*self.keys {
                     self.primary = only.number;

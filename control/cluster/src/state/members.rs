@@ -205,13 +205,16 @@ impl MemberTable {
         let first_member = self.members.keys().next().copied().unwrap_or_default();
         match change {
             Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
-                (self.authority, self.secrets) = (Some(authority), secrets);
+                self.authority = Some(authority);
+                self.secrets = secrets;
                 Ok(first_member)
             }
             Change::Found { .. } if self.authority.is_some() => Err(MembershipError::Founded),
             Change::Found { authority, member, secrets } => {
-                (self.authority, self.secrets) = (Some(authority), secrets);
-                (self.version, self.admits_older_workers) = (member.version, member.version > 1);
+                self.authority = Some(authority);
+                self.secrets = secrets;
+                self.version = member.version;
+                self.admits_older_workers = member.version > 1;
                 self.used_version = default_version();
                 self.admit(member)
             }

@@ -28,7 +28,8 @@ impl State {
         if view.revision <= self.view_revision {
             return;
         }
-        (self.keyring, self.view_revision) = (view.ring.clone(), view.revision);
+        self.keyring = view.ring.clone();
+        self.view_revision = view.revision;
         let hosts = self.roster.members().keys().copied();
         for host in hosts.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
             self.release_host(host);

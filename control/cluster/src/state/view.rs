@@ -109,7 +109,9 @@ impl View {
             }
             Update::Neighbours { present, presence, stays } => {
                 let peer_count = present.values().map(BTreeSet::len).max().unwrap_or_default();
-                (self.present, self.presence, self.stays) = (Some(present), presence, stays);
+                self.present = Some(present);
+                self.presence = presence;
+                self.stays = stays;
                 POLL_DELAY_PER_PEER * u32::try_from(peer_count).unwrap_or(u32::MAX)
             }
         }

@@ -44,7 +44,8 @@ impl<'a> Fields<'a> {
 
     /// Calls `read` on an empty table, so that every key has its default.
     pub(crate) fn read_defaults<T>(schema: &'static Schema, read: fn(&mut Fields<'_>) -> T) -> T {
-        let (path, problems) = (Path::default(), &mut Vec::new());
+        let path = Path::default();
+        let problems = &mut Vec::new();
         read(&mut Fields { path, schema, entries: &[], problems, first_problem: 0 })
     }
 
@@ -113,7 +114,8 @@ impl<'a> Fields<'a> {
         key: Key<K>,
         read: impl FnOnce(&mut Fields<'_>) -> T,
     ) -> Option<T> {
-        let (node, schema) = (self.lookup_key(&key)?, key.spec.shape.table_schema()?);
+        let node = self.lookup_key(&key)?;
+        let schema = key.spec.shape.table_schema()?;
         Fields::read(node, self.path(key.spec.name), schema, self.problems, read)
     }
 
@@ -179,7 +181,8 @@ impl<'a> Fields<'a> {
     /// Reports an error if the list under `key` has more than `max` elements. `unit` names the elements in the message.
     pub(crate) fn check_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
         if count > max {
-            let (path, expected) = (self.path(key), format!("at most {max}{unit}"));
+            let path = self.path(key);
+            let expected = format!("at most {max}{unit}");
             self.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
         }
     }
@@ -223,8 +226,8 @@ impl<'a> Fields<'a> {
 
     fn reject_key(&mut self, key: &str, context: &str, valid_context: &str, advice: &str) {
         if self.has(key) {
-            let (found, expected) =
-                (format!("`{key}` {context}"), format!("`{key}` only {valid_context}"));
+            let found = format!("`{key}` {context}");
+            let expected = format!("`{key}` only {valid_context}");
             let problem = Problem::new(Kind::Conflict, self.path(key), found, expected, advice);
             self.report(problem.pointing_at_key());
         }

@@ -155,7 +155,8 @@ impl Node {
     /// The span of the value at `path`, or of its key if `at_key`. If the path does not exist, the
     /// span of its closest ancestor that does.
     pub(crate) fn locate(&self, path: &Path, at_key: bool) -> Span {
-        let (mut parent, mut span) = (self, self.span.clone());
+        let mut parent = self;
+        let mut span = self.span.clone();
         for segment in &path.0 {
             let Some((node, key_span)) = parent.child(segment) else { break };
             span = if at_key { key_span } else { node.span.clone() };

@@ -82,7 +82,9 @@ impl Problem {
         expected: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        let (found, expected, advice) = (found.into(), expected.into(), advice.into());
+        let found = found.into();
+        let expected = expected.into();
+        let advice = advice.into();
         let at_key = matches!(kind, Kind::UnknownKey);
         Self { kind, key, found, expected, advice, place: None, at_key }
     }
@@ -176,7 +178,8 @@ fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -
         None => writeln!(f, "  --> {file}")?,
         Some(place) => {
             gutter = " ".repeat(place.line.to_string().len() + 1);
-            let (line, column) = (place.line, place.column);
+            let line = place.line;
+            let column = place.column;
             let indent = " ".repeat(place.offset);
             let carets = "^".repeat(place.width);
             writeln!(f, "{gutter}--> {file}:{line}:{column}")?;

@@ -55,7 +55,8 @@ impl Seed {
 
 /// Resolves all seeds, and returns at least one address.
 pub async fn resolve_seeds(seeds: &[Seed]) -> Result<Vec<SocketAddr>, UnresolvedSeeds> {
-    let (mut addresses, mut errors) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut errors = Vec::new();
     for seed in seeds {
         match seed.resolve().await {
             Ok(seed_addresses) => addresses.extend(seed_addresses),

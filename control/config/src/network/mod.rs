@@ -89,7 +89,8 @@ pub struct Reserved {
 
 impl Network {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let (name, driver) = (fields.explicit(Keys::name), fields.explicit(Keys::driver));
+        let name = fields.explicit(Keys::name);
+        let driver = fields.explicit(Keys::driver);
         let parent = driver.and_then(|driver| Parent::read(fields, driver));
         let mtu = fields.get(Keys::mtu);
         let overlay = driver.and_then(|driver| Overlay::read(fields, driver, mtu));
@@ -189,7 +190,8 @@ fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     if let Some(subnet) = network.subnets.first() {
         let expected = "no subnets with `trunk`: it carries the frames of several networks";
         let advice = "move them to a single-VLAN network (`vlan`)";
-        let (path, found) = (fields.path("subnets"), subnet.prefix.to_string());
+        let path = fields.path("subnets");
+        let found = subnet.prefix.to_string();
         fields.report(Problem::new(Kind::Conflict, path, found, expected, advice));
     }
 }

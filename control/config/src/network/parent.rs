@@ -90,7 +90,8 @@ impl Parent {
             let where_allowed = "with `parent`, whose I/O backend it selects";
             fields.forbid(&["io", "prefer_offload"], "without a parent", where_allowed);
         }
-        let (io, prefer_offload) = (fields.get(Keys::io), fields.get(Keys::prefer_offload));
+        let io = fields.get(Keys::io);
+        let prefer_offload = fields.get(Keys::prefer_offload);
         let (io, kind) = if fields.get(Keys::ipvlan) {
             check_ipvlan(fields, io);
             (Io::AfPacket, ParentKind::Ipvlan)
@@ -103,8 +104,10 @@ impl Parent {
     fn read_linux_bridge(fields: &mut Fields<'_>) -> Option<Self> {
         let parent_keys = ["parent", "io", "prefer_offload", "ipvlan"];
         fields.forbid(&parent_keys, "with `bridge`", "for networks with a `parent`");
-        let (device, lan) = (fields.explicit(Keys::bridge), read_untagged(fields));
-        let (io, kind) = (Io::AfPacket, ParentKind::Bridge);
+        let device = fields.explicit(Keys::bridge);
+        let lan = read_untagged(fields);
+        let io = Io::AfPacket;
+        let kind = ParentKind::Bridge;
         Some(Self { device: device?, io, prefer_offload: false, lan, kind })
     }
 
@@ -167,7 +170,8 @@ fn read_trunk(fields: &mut Fields<'_>) -> Trunk {
     let mut tagged = BTreeSet::new();
     let listed_vids = fields.list_with_paths(Keys::trunk);
     if listed_vids.is_empty() {
-        let (path, advice) = (fields.path("trunk"), "or write `vlan` for a network of one VLAN");
+        let path = fields.path("trunk");
+        let advice = "or write `vlan` for a network of one VLAN";
         fields.report(Problem::new(Kind::BadValue, path, "none", "at least one VLAN", advice));
     }
     for (path, range) in listed_vids {

@@ -86,19 +86,22 @@ impl Device {
             DeviceKind::Handover => {
                 let expected = "the device's name before the container engine moves it";
                 let name = fields.require(Keys::device, expected);
-                let (netns, io) = (fields.explicit(Keys::netns), fields.explicit(Keys::io));
+                let netns = fields.explicit(Keys::netns);
+                let io = fields.explicit(Keys::io);
                 Self::Handover { name: name?, netns, io }
             }
             DeviceKind::Veth => {
                 let name = fields.get(Keys::device);
                 let expected =
                     "a namespace's name or path, since one end of a veth is moved into one";
-                let (netns, io) = (fields.require(Keys::netns, expected), fields.get(Keys::io));
+                let netns = fields.require(Keys::netns, expected);
+                let io = fields.get(Keys::io);
                 Self::Veth { netns: netns?, name, io }
             }
             DeviceKind::Existing => {
                 let name = fields.require(Keys::device, "the name of an existing device");
-                let (netns, io) = (fields.explicit(Keys::netns), fields.get(Keys::io));
+                let netns = fields.explicit(Keys::netns);
+                let io = fields.get(Keys::io);
                 Self::Existing { netns, name: name?, io }
             }
             DeviceKind::Memory => Self::Memory,

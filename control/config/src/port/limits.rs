@@ -86,7 +86,8 @@ const RATE_FORMAT: Format<Rate> = Format::new(
 );
 
 const BURST_FORMAT: Format<Size> = Format::new(SIZE, |node| {
-    let (range, limits) = (Size(1)..=Size(u32::MAX.into()), "a size from 1B to 4294967295B");
+    let range = Size(1)..=Size(u32::MAX.into());
+    let limits = "a size from 1B to 4294967295B";
     values::parse_in_range(node, "a size such as \"1MiB\"", range, limits)
 });
 

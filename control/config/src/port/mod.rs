@@ -81,7 +81,8 @@ const PORT_ADDRESS: Format<Address> = Format::new(
 
 impl Port {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let (network, name) = (fields.explicit(Keys::network), fields.explicit(Keys::name));
+        let network = fields.explicit(Keys::network);
+        let name = fields.explicit(Keys::name);
         let device = Device::read(fields, name.as_deref().unwrap_or_default());
         let is_handover = device.as_ref().is_some_and(Device::is_an_engines);
         let mut port = Self {

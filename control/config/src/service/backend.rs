@@ -77,7 +77,8 @@ impl Backend {
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let endpoint = fields.explicit(BackendKeys::endpoint).map(BackendTarget::Endpoint);
         let address = fields.explicit(BackendKeys::address);
-        let (weight, state) = (fields.get(BackendKeys::weight), fields.get(BackendKeys::state));
+        let weight = fields.get(BackendKeys::weight);
+        let state = fields.get(BackendKeys::state);
         if endpoint.is_some() && address.is_some() {
             fields.forbid(&["address"], "with `endpoint`", "without `endpoint`");
         } else if !fields.has("endpoint") && !fields.has("address") {

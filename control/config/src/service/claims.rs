@@ -131,7 +131,8 @@ pub fn unspecified(is_ipv4: bool) -> IpAddr {
 
 /// A listener's protocol and bind address, and its first and last published port.
 fn claimed_range(listener: Listener) -> Option<((u8, BindAddress), u16, u16)> {
-    let (published, ports) = (listener.published?, listener.published_ports()?);
+    let published = listener.published?;
+    let ports = listener.published_ports()?;
     let bind_address = published.address.filter(|_| published.is_local);
     Some(((listener.protocol, bind_address), *ports.start(), *ports.end()))
 }

@@ -93,7 +93,8 @@ const HTTP_PATH: Format<String> =
 
 impl Health {
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let (kind, path) = (fields.explicit(HealthKeys::check), fields.explicit(HealthKeys::path));
+        let kind = fields.explicit(HealthKeys::check);
+        let path = fields.explicit(HealthKeys::path);
         if path.is_some() && kind.is_some_and(|kind| kind != CheckKind::Http) {
             fields.forbid(&["path"], "with another type of check", "with check = \"http\"");
         }

@@ -69,8 +69,10 @@ serialize_with!(Service, Service::to_json);
 
 impl Service {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let (name, network) = (fields.explicit(Keys::name), fields.explicit(Keys::network));
-        let (mode, vips) = (fields.get(Keys::mode), fields.list(Keys::vip));
+        let name = fields.explicit(Keys::name);
+        let network = fields.explicit(Keys::network);
+        let mode = fields.get(Keys::mode);
+        let vips = fields.list(Keys::vip);
         if mode == Mode::Dnsrr {
             fields.forbid(&["vip"], "with mode = \"dnsrr\"", "with mode = \"vip\"");
         }
@@ -87,7 +89,9 @@ impl Service {
             fields.report_missing("ports", "a port to check, here or as `port` in `health`");
         }
         let sharing = BalancingPolicy::read(fields);
-        let (name, network, host) = (name?, network?, None);
+        let name = name?;
+        let network = network?;
+        let host = None;
         Some(Self { name, host, network, mode, vips, ports, backends, drain, health, sharing })
             .filter(|_| fields.values_are_valid())
     }

@@ -55,7 +55,8 @@ impl PortRange {
             Ok(port @ 1..) => Ok(port),
             _ => Err(PortSyntaxError::Port(number.to_string())),
         };
-        let (first, last) = (to_port(first)?, to_port(last)?);
+        let first = to_port(first)?;
+        let last = to_port(last)?;
         let span = last.checked_sub(first).ok_or(PortSyntaxError::Reversed(first, last))?;
         Ok(Self { first, count: span + 1 })
     }

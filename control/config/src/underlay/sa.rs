@@ -103,9 +103,12 @@ const SPI: Format<Spi> = Format::new(
 
 impl Sa {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let (peer, direction) = (fields.explicit(SaKeys::peer), fields.explicit(SaKeys::direction));
-        let (spi, key_file) = (fields.explicit(SaKeys::spi), fields.explicit(SaKeys::key_file));
-        let (esn, window) = (fields.get(SaKeys::esn), fields.get(SaKeys::window));
+        let peer = fields.explicit(SaKeys::peer);
+        let direction = fields.explicit(SaKeys::direction);
+        let spi = fields.explicit(SaKeys::spi);
+        let key_file = fields.explicit(SaKeys::key_file);
+        let esn = fields.get(SaKeys::esn);
+        let window = fields.get(SaKeys::window);
         if esn && window == 0 {
             let expected = "at least 32, or `esn = false`: ESN needs a replay window to infer the \
                 high 32 bits";

@@ -100,7 +100,9 @@ impl FromStr for Interval {
     type Err = BadUnit;
 
     fn from_str(text: &str) -> Result<Self, BadUnit> {
-        let (mut total, mut rest, mut previous_scale) = (0_u64, text, u64::MAX);
+        let mut total = 0_u64;
+        let mut rest = text;
+        let mut previous_scale = u64::MAX;
         loop {
             let (value, scale, after) =
                 parse_quantity(text, rest, spelling::time_scale, TIME_UNIT_NAMES)?;
@@ -108,7 +110,8 @@ impl FromStr for Interval {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
             total = total.checked_add(value).ok_or_else(|| overflow_error(text))?;
-            (rest, previous_scale) = (after, scale);
+            rest = after;
+            previous_scale = scale;
             if rest.is_empty() {
                 return Ok(Self(total));
             }

@@ -73,7 +73,8 @@ impl AddressOwners {
         key: &str,
         object_kind: &str,
     ) -> Vec<Problem> {
-        let (key_path, mut seen_ips) = (Path::default().key(key), HashSet::new());
+        let key_path = Path::default().key(key);
+        let mut seen_ips = HashSet::new();
         let check_entry = |(index, address): (usize, &Address)| {
             let expected = match seen_ips.insert(address.ip) {
                 true => self.check_address(address, network)?,

@@ -118,7 +118,8 @@ impl ObjectValidator {
         let mut problems =
             Vec::from_iter(name_problem.into_iter().chain(self.device_conflict(port)));
         if let Some(network) = self.referenced_network(&port.network, &mut problems) {
-            let (parent, owners) = (network.parent.as_ref(), &self.ip_owners);
+            let parent = network.parent.as_ref();
+            let owners = &self.ip_owners;
             problems.extend(parent.and_then(|parent| self.parents.port_conflict(network, parent)));
             problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
             problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
@@ -298,7 +299,8 @@ impl ObjectValidator {
 
     /// Looks up the network that an object refers to; `None` if it is invalid or unknown. An unknown name adds an error to `problems`.
     fn referenced_network(&self, name: &str, problems: &mut Vec<Problem>) -> Option<&Network> {
-        let (network, names) = (self.networks.get(name), self.networks.keys().map(String::as_str));
+        let network = self.networks.get(name);
+        let names = self.networks.keys().map(String::as_str);
         problems.extend(network.is_none().then(|| unknown_reference(name, "network", names)));
         network?.as_ref()
     }

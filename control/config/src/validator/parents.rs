@@ -44,7 +44,8 @@ impl ParentIndex {
     pub(crate) fn network_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
         let empty_usage = ParentUsage::default();
         let usage = self.0.get(&parent.device).unwrap_or(&empty_usage);
-        let (device, io) = (&parent.device, parent.io);
+        let device = &parent.device;
+        let io = parent.io;
         if let Some((explicit_io, network)) = &usage.explicit_io
             && ![Io::Auto, *explicit_io].contains(&io)
         {
@@ -172,7 +173,8 @@ impl ParentUsage {
         if let Some((native, trunk)) = self.native_vlan.as_ref().filter(|(old, _)| *old != vid) {
             return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));
         }
-        let (untagged, tagged) = (self.untagged_owner.as_ref()?, self.vlan_owners.get(&vid)?);
+        let untagged = self.untagged_owner.as_ref()?;
+        let tagged = self.vlan_owners.get(&vid)?;
         let reason =
             format!("since the untagged frames of {device} belong to network `{untagged}`");
         Some(format!("a VLAN not used by network `{tagged}`, {reason}"))

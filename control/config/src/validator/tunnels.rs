@@ -148,8 +148,8 @@ impl TunnelIndex {
         });
         let mut problems = Vec::from_iter(name_problem);
         if self.underlay.is_none() {
-            let (found, expected) =
-                (format!("`{name}` without [underlay]"), "an [underlay] to reach it through");
+            let found = format!("`{name}` without [underlay]");
+            let expected = "an [underlay] to reach it through";
             problems.push(conflict("name", found, expected).with_advice(UNDERLAY_ADVICE));
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", peer.address, expected));

@@ -113,7 +113,8 @@ impl ClusterState {
                 if port_request.is_some() {
                     return port_request;
                 }
-                let (needs_allocation, mut vips) = (service.is_allocated(), service.vips);
+                let needs_allocation = service.is_allocated();
+                let mut vips = service.vips;
                 let old_service = self.shared.catalog.services.get(&service.name);
                 let old_spec = old_service.and_then(|old| old.spec.as_ref().ok());
                 vips.retain(|vip| old_spec.is_none_or(|old| !old.vips.contains(vip)));
@@ -132,7 +133,8 @@ impl ClusterState {
         request: (&[IpAddr], bool),
     ) -> Option<AllocRequest> {
         let definition = self.shared.cluster_network(local.model(), network)?;
-        let (ipam, blocks) = (local.switch.inventory.ipam(), self.address_blocks());
+        let ipam = local.switch.inventory.ipam();
+        let blocks = self.address_blocks();
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
@@ -182,7 +184,8 @@ impl AllocationRequests {
             return;
         }
         for request in self.due_requests(local, state) {
-            let (pending, reply) = (state.begin_grant_wait(), state.thread.ask(request.clone()));
+            let pending = state.begin_grant_wait();
+            let reply = state.thread.ask(request.clone());
             self.in_flight.push((request, pending, reply));
         }
         state.assign_address_blocks(&mut local.switch.inventory);
@@ -258,7 +261,9 @@ impl AllocationRequests {
                 Some(format!("an allocation that this host needs is still pending: {reason}"))
             }
         };
-        warning.into_iter().for_each(|text| state.warnings.warn(text));
+        for text in warning {
+            state.warnings.warn(text);
+        }
         self.refused.push((request, Instant::now() + REFUSAL_RETRY_INTERVAL));
     }
 
@@ -295,8 +300,10 @@ impl AllocationRequests {
 impl ClusterState {
     /// The allocation requests for the overlays and addresses that this host uses. Also returns its unused address blocks.
     fn network_requests(&mut self, local: &LocalState) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
-        let (model, ipam) = (local.model(), local.switch.inventory.ipam());
-        let (mut requests, mut idle) = (Vec::new(), Vec::new());
+        let model = local.model();
+        let ipam = local.switch.inventory.ipam();
+        let mut requests = Vec::new();
+        let mut idle = Vec::new();
         let mut blocks: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
         for block in self.address_blocks() {
             blocks.entry(block.network.clone()).or_default().push(block);

@@ -80,7 +80,8 @@ impl Catalog {
 impl DefinedService {
     fn parse(definition: ServiceDefinition) -> Self {
         let spec = definition.parse().map_err(|problems| join_errors(&problems));
-        let (name, network) = (definition.name.clone(), definition.network.clone());
+        let name = definition.name.clone();
+        let network = definition.network.clone();
         let host = Some(CLUSTER_OWNER.to_owned());
         Self { definition, spec: spec.map(|spec| config::Service { name, network, host, ..spec }) }
     }

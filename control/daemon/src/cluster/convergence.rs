@@ -78,9 +78,12 @@ impl ClusterSync {
     ) -> Vec<(ProbeEvent, MacAddr)> {
         let probe_events = local.switch.plane.greeted();
         let ClusterState { shared, probes, tunnels, warnings, .. } = &mut self.state;
-        let (switch, topology) = (&local.switch, &self.topology);
+        let switch = &local.switch;
+        let topology = &self.topology;
         let context = ProbeContext { switch, view: &shared.view, topology };
-        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
+        let mut frames = Vec::new();
+        let mut unmatched = Vec::new();
+        let mut has_answers = false;
         for event in probe_events {
             match event.greeting {
                 Greeting::Hello { to } => {
@@ -123,14 +126,17 @@ impl ConvergenceProbes {
 
     pub(super) fn set_joined_vnis(&mut self, vnis: &BTreeSet<u32>) {
         self.joined_at.retain(|vni, _| vnis.contains(vni));
-        vnis.iter().for_each(|vni| _ = self.joined_at.entry(*vni).or_insert_with(Instant::now));
+        for vni in vnis.iter() {
+            self.joined_at.entry(*vni).or_insert_with(Instant::now);
+        }
     }
 
     /// Starts probing a new endpoint, unless its host has a pending probe in that network.
     pub(super) fn start_probe(&mut self, host: HostId, record: &EndpointRecord) {
         let Ok(mac) = record.mac.parse() else { return };
         if let Entry::Vacant(entry) = self.pending_probes.entry((host, record.vni)) {
-            let (endpoint_name, now) = (record.name.clone(), Instant::now());
+            let endpoint_name = record.name.clone();
+            let now = Instant::now();
             entry.insert(PendingProbe { endpoint_name, mac, learned_at: now, next_send: now });
             self.next_send = Some(now);
         }
@@ -195,7 +201,9 @@ impl ConvergenceProbes {
     ) -> Option<Outgoing> {
         let segment = switch.plane.tables().port(probe.host).role.segment();
         let endpoint = switch.inventory.model().residents.get(&(segment, mac));
-        (is_host || endpoint.is_some()).then_some(())?;
+        if !(is_host || endpoint.is_some()) {
+            return None;
+        }
         let created_at = endpoint.and_then(|endpoint| self.created_at.get(&endpoint.spec.name));
         let endpoint_age =
             created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));

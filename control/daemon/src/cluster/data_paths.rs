@@ -105,7 +105,9 @@ fn peer_of<'s>(switch: &'s Switch, view: &View, host: HostId) -> Option<&'s Peer
 /// A probe in one of the peer's cleartext networks. It is addressed to its own source, so a daemon ignores it.
 fn probe(switch: &Switch, peer: &Peer) -> Option<Outgoing> {
     let probe_in = |network: &Network| {
-        (peer.segments.contains(&network.id) && !network.spec.is_encrypted()).then_some(())?;
+        if !peer.segments.contains(&network.id) || network.spec.is_encrypted() {
+            return None;
+        }
         let egress = check_tunnel(switch, Egress { port: peer.id, segment: network.id }).ok()?;
         let frame = Greeting::Hello { to: SNOOPING_MAC }.frame(SNOOPING_MAC);
         Some(Outgoing { host: network.host, to: Some(egress), frame: frame.into() })

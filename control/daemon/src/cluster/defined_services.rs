@@ -91,7 +91,8 @@ impl ClusterState {
         &self,
         local: &LocalState,
     ) -> Vec<(&String, Result<config::Service, String>)> {
-        let (services, model) = (&self.shared.catalog.services, local.model());
+        let services = &self.shared.catalog.services;
+        let model = local.model();
         let has_swarm = services.values().any(|service| service.definition.swarm.is_some());
         let tasks = if has_swarm { self.hosts.announced_tasks(local) } else { Default::default() };
         let with_backends = |DefinedService { definition, spec }: &DefinedService| {
@@ -124,7 +125,8 @@ impl RemoteServices {
         if !state.shared.catalog.services.keys().any(|name| local_spec(name).is_some()) {
             return;
         }
-        let (mut stored, mut edits) = (local.objects().clone(), Vec::new());
+        let mut stored = local.objects().clone();
+        let mut edits = Vec::new();
         for (name, spec) in state.joined_services(local) {
             let Some((spec, own_spec)) = spec.ok().zip(local_spec(name)) else { continue };
             if !is_same_service(&own_spec, &spec) {
@@ -158,7 +160,8 @@ pub(super) fn parse_service(body: &Value) -> Result<config::Service, Error> {
 
 pub(super) fn to_definition(spec: &config::Service, body: &Value) -> ServiceDefinition {
     let mut service = ServiceDefinition::default();
-    (service.name, service.network) = (spec.name.clone(), spec.network.clone());
+    service.name = spec.name.clone();
+    service.network = spec.network.clone();
     service.ports = to_allocate(spec).filter_map(|(kind, port)| Some((kind, port?))).collect();
     service.body = body.to_string();
     service

@@ -92,7 +92,9 @@ impl Topology {
         updates: Vec<RemoteUpdate>,
     ) {
         let mut new_objects = local.objects().clone();
-        updates.iter().for_each(|(key, _)| _ = new_objects.remove(&(Kind::Remote, key.clone())));
+        for (key, _) in updates.iter() {
+            new_objects.remove(&(Kind::Remote, key.clone()));
+        }
         let objects: Vec<_> = new_objects.values().cloned().collect();
         let mut desired = local.desired_with(&objects);
         let mut keys_by_label = HashMap::new();

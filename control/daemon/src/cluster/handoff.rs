@@ -24,10 +24,13 @@ impl ClusterSync {
     ) -> Result<(), Error> {
         let (thread, events, stored) =
             Thread::start_without_gossip(identity, local.host().state.clone())?;
-        (self.state.thread, self.events, self.state.published) = (thread, Some(events), None);
+        self.state.thread = thread;
+        self.events = Some(events);
+        self.state.published = None;
         // Dropping the previous handle has ended its gossip.
         self.state.thread.start_gossip();
-        (self.state.local_model_changed, self.state.probes) = (true, ConvergenceProbes::default());
+        self.state.local_model_changed = true;
+        self.state.probes = ConvergenceProbes::default();
         // Keep the current view, unless this host was removed from the cluster meanwhile. The managers resend any newer view.
         let view = stored.map(|_| self.state.shared.view.clone());
         self.apply_events(local, [ClusterEvent::Cluster(view.unwrap_or_default())]);

@@ -45,9 +45,10 @@ fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
             && model.endpoints_of(&network.spec.name).next().is_none()
     });
     networks.filter_map(move |network| {
-        let (vni, mac) = (network.vni?.to_u32(), mac.to_string());
-        let (name, (aliases, addresses)) =
-            (format!("host-{}-{vni}", mac.replace(':', "")), Default::default());
+        let vni = network.vni?.to_u32();
+        let mac = mac.to_string();
+        let name = format!("host-{}-{vni}", mac.replace(':', ""));
+        let (aliases, addresses) = Default::default();
         Some(Item::Endpoint(EndpointRecord { vni, name, aliases, addresses, mac }))
     })
 }
@@ -134,9 +135,9 @@ impl PublishedRecords {
             replace_items(records, old_record, new_record);
             affected_services.insert(name);
             let backends = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
-            backends
-                .filter_map(|local| endpoint_item(model, local))
-                .for_each(|new| records.put(new));
+            for new in backends.filter_map(|local| endpoint_item(model, local)) {
+                records.put(new);
+            }
         }
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
@@ -153,7 +154,9 @@ impl PublishedRecords {
         }
         self.plugin_data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
-        (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
+        self.networks = networks;
+        self.endpoints = endpoints;
+        self.services = services;
         self.snapshot.networks != old_snapshot.networks
             || self.snapshot.records.changes(&old_snapshot.records).next().is_some()
     }
@@ -164,8 +167,12 @@ fn replace_items(
     old: impl IntoIterator<Item = Item>,
     new: impl IntoIterator<Item = Item>,
 ) {
-    old.into_iter().for_each(|item| records.remove(&item));
-    new.into_iter().for_each(|item| records.put(item));
+    for item in old {
+        records.remove(&item);
+    }
+    for item in new {
+        records.put(item);
+    }
 }
 
 /// An endpoint's record. Its aliases are followed by those of its selectors that a service lists, which is the form that every version reads.
@@ -206,14 +213,17 @@ fn service_record(model: &Model, service: &Service) -> Option<Item> {
 }
 
 fn data_record(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
-    let (table, key, value) = (id.table.clone(), id.key.clone(), BASE64_STANDARD.encode(value));
+    let table = id.table.clone();
+    let key = id.key.clone();
+    let value = BASE64_STANDARD.encode(value);
     Some(Item::Data(DataRecord { vni: vni_of(model, &id.network)?, table, key, value }))
 }
 
 fn failing_records(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
     service.failing_here(model).filter_map(|target| {
         let vni = vni_of(model, &service.spec.network)?;
-        let (service, backend) = (service.spec.name.clone(), target.to_string());
+        let service = service.spec.name.clone();
+        let backend = target.to_string();
         Some(Item::Failing(FailingBackend { vni, service, backend }))
     })
 }

@@ -19,7 +19,8 @@ impl ClusterState {
         name: &str,
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
-        let (kind, shared) = (Kind::Network, &self.shared);
+        let kind = Kind::Network;
+        let shared = &self.shared;
         let is_cluster_owned = shared.owns_network(local.model(), name);
         let definition = shared.network_definition(name).filter(|_| is_cluster_owned);
         let Some(old) = definition.map(NetworkDefinition::body) else { return Ok(None) };
@@ -30,7 +31,8 @@ impl ClusterState {
         {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
-        let (settings, expected) = (new_body.to_string(), shared.catalog_revision(kind, name));
+        let settings = new_body.to_string();
+        let expected = shared.catalog_revision(kind, name);
         if has_version_3_keys(&settings) && !shared.has_protocol(NETWORK_KEYS_VERSION) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }

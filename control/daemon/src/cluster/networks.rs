@@ -175,7 +175,8 @@ impl ClusterSync {
     }
 
     pub(super) fn leave_idle_networks(&mut self, local: &mut LocalState) {
-        let (model, shared) = (local.model(), &self.state.shared);
+        let model = local.model();
+        let shared = &self.state.shared;
         let publishing_networks = shared.publishing_networks();
         let is_idle = |name: &String| {
             !publishing_networks.contains(name)
@@ -254,7 +255,8 @@ pub(super) fn create_request(
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let excluded =
             reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);
-        let (prefix, range) = (subnet.prefix, Some(subnet.range));
+        let prefix = subnet.prefix;
+        let range = Some(subnet.range);
         SubnetRequest::Given { prefix, range, kept: excluded.collect() }
     };
     AllocRequest::CreateNetwork {

@@ -79,7 +79,9 @@ impl ClusterState {
     }
 
     fn mark_replaced(&mut self, endpoints: &BTreeSet<EndpointKey>) {
-        endpoints.iter().for_each(|(host, name)| self.hosts.data_paths.mark_replaced(*host, name));
+        for (host, name) in endpoints.iter() {
+            self.hosts.data_paths.mark_replaced(*host, name);
+        }
     }
 }
 

@@ -99,7 +99,8 @@ impl ConflictResolution {
 impl RemoteServices {
     /// Records a new, changed or withdrawn service of another host.
     pub(super) fn on_record(&mut self, host: HostId, service: &records::Service, is_present: bool) {
-        let (advertised, name) = (self.advertised.entry(host).or_default(), service.name());
+        let advertised = self.advertised.entry(host).or_default();
+        let name = service.name();
         let key = (name.to_owned(), service.vni);
         if is_present {
             let spec = config::Service::from_other(service.body.clone());
@@ -125,7 +126,8 @@ impl RemoteServices {
     }
 
     pub(super) fn force_resolve(&mut self) {
-        (self.needs_full_resolution, self.health_changed) = (true, true);
+        self.needs_full_resolution = true;
+        self.health_changed = true;
     }
 
     /// Schedules a full conflict resolution if any service is excluded, since its conflict may be gone.
@@ -252,7 +254,8 @@ impl RemoteServices {
         (host, name): &(HostId, String),
     ) -> Option<()> {
         let RemoteServices { advertised, exclusions, duplicate_names, .. } = &*self;
-        let (advertised, member) = (advertised.get(host)?, state.shared.view.members.get(host)?);
+        let advertised = advertised.get(host)?;
+        let member = state.shared.view.members.get(host)?;
         let applied_service = local.model().services.get(name);
         let is_same_owner =
             applied_service.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
@@ -336,7 +339,8 @@ impl RemoteServices {
         }
         self.set_excluded(exclusions);
         state.changed_services.clear();
-        (self.duplicate_names, self.needs_full_resolution) = (duplicate_names, false);
+        self.duplicate_names = duplicate_names;
+        self.needs_full_resolution = false;
     }
 
     /// Removes or replaces those of the `withdrawn` services whose connections have been reset.
@@ -367,7 +371,8 @@ impl RemoteServices {
     fn reset_connections(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
         let names = withdrawn.keys().cloned().collect();
         local.reopen_services(&(&self.closed_services - &names));
-        (self.closed_services, self.reset_deadlines) = (names, local.close_services(withdrawn));
+        self.closed_services = names;
+        self.reset_deadlines = local.close_services(withdrawn);
     }
 
     fn put_service(
@@ -501,7 +506,8 @@ fn to_local_spec(
     host: &str,
     vni: u32,
 ) -> Option<config::Service> {
-    let (host, network) = (Some(host.to_owned()), network_with_vni(model, vni)?.spec.name.clone());
+    let host = Some(host.to_owned());
+    let network = network_with_vni(model, vni)?.spec.name.clone();
     Some(config::Service { host, network, ..spec.clone() })
 }
 
@@ -518,7 +524,8 @@ fn describe_for_log(name: &str, host: &str) -> String {
 
 /// A local service with its allocated VIPs and ports filled in; `None` for a remote service.
 pub(super) fn resolved_spec(service: &Service) -> Option<config::Service> {
-    let (vips, ports) = (service.vips.clone(), service.ports.clone());
+    let vips = service.vips.clone();
+    let ports = service.ports.clone();
     let spec = config::Service { vips, ports, ..(*service.spec).clone() };
     (service.origin != Origin::Cluster).then_some(spec)
 }

@@ -103,7 +103,8 @@ impl ClusterState {
 
     /// The plugin data records that other live hosts have published in `table` of `network`.
     pub(crate) fn remote_plugin_data(&self, model: &Model, network: &str, table: &str) -> Table {
-        let (vni, mut values) = (vni_of(model, network), Table::new());
+        let vni = vni_of(model, network);
+        let mut values = Table::new();
         let decode = |text| String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok();
         for (host, records) in &self.hosts.records {
             let member = self.shared.view.members.get(host).filter(|_| !self.hosts.is_dead(*host));

@@ -107,7 +107,8 @@ impl SharedState {
         let mut diff = SwarmChanges::default();
         for (name, old) in &self.catalog.services {
             if belongs_to(old, &submitted.swarm) && !submitted.services.contains_key(name) {
-                let (name, expected) = (name.clone(), old.definition.revision);
+                let name = name.clone();
+                let expected = old.definition.revision;
                 let removal = CatalogChange::RemoveService { name: name.clone(), expected };
                 diff.changes.push((name, removal));
             }

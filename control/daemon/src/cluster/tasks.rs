@@ -69,11 +69,13 @@ impl ClusterSync {
         local: &mut LocalState,
         tasks: Vec<SwarmTask>,
     ) -> Result<(), Error> {
-        let (endpoints, records) = (&local.model().endpoints, &local.plugin_data().records);
+        let endpoints = &local.model().endpoints;
+        let records = &local.plugin_data().records;
         let max_revision = self.state.shared.catalog.latest_revision();
         let to_record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
-            let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
+            let network = endpoint.spec.network.clone();
+            let address = endpoint.addresses.first()?;
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
             let old_announcement =
                 records.get(&id).and_then(|text| serde_json::from_str(text).ok());
@@ -113,12 +115,13 @@ impl RemoteHosts {
                 tasks.add_announcement(record.vni, &value);
             }
             if records.data(TASK_TABLE).next().is_some() {
-                records
-                    .endpoints()
-                    .for_each(|record| tasks.add_endpoint(record.vni, &record.addresses));
+                for record in records.endpoints() {
+                    tasks.add_endpoint(record.vni, &record.addresses);
+                }
             }
         }
-        let (model, records) = (local.model(), &local.plugin_data().records);
+        let model = local.model();
+        let records = &local.plugin_data().records;
         let local_tasks = || records.iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
             let Some(vni) = vni_of(model, &id.network) else { continue };

@@ -75,14 +75,16 @@ impl TunnelMonitor {
         for (path, state) in self.tunnels.values_mut() {
             let tx_packets =
                 tunnel_counter(switch, path.peer.id, |worker| worker.tx_packets.read());
-            let (was_blocked, count) = (state.is_blocked(), state.tick(tx_packets, now));
+            let was_blocked = state.is_blocked();
+            let count = state.tick(tx_packets, now);
             self.is_probing |= count > 0;
             if state.is_blocked() && !was_blocked {
                 log_blocked(path);
             }
             // Without a next hop or an SA, the probes count as lost.
             if let Ok(egress) = path_egress(switch, path) {
-                let (host, to) = (path.network.host, Some(egress));
+                let host = path.network.host;
+                let to = Some(egress);
                 let probes = path.short_probes().take(count);
                 frames.extend(probes.map(|frame| Outgoing { host, to, frame: frame.into() }));
             }
@@ -94,7 +96,9 @@ impl TunnelMonitor {
     pub(super) fn send(&mut self, switch: &Switch, frames: Vec<Outgoing>) {
         for Egress { port, .. } in frames.iter().filter_map(|frame| frame.to) {
             let tunnels = self.tunnels.range_mut((port, false)..=(port, true));
-            tunnels.for_each(|(_, (_, state))| state.tx_baseline += 1);
+            for (_, (_, state)) in tunnels {
+                state.tx_baseline += 1;
+            }
         }
         if !frames.is_empty() {
             switch.plane.say(frames);
@@ -122,7 +126,8 @@ impl TunnelMonitor {
         // A blocked tunnel is probed at every tick, so the scan is skipped if the last tick sent no probes.
         let tunnels = self.tunnels.values().take_while(|_| self.is_probing);
         tunnels.filter(|(_, state)| state.is_blocked()).map(move |(Path { peer, .. }, _)| {
-            let (vxlan, esp) = (is_blocked((peer.id, false)), is_blocked((peer.id, true)));
+            let vxlan = is_blocked((peer.id, false));
+            let esp = is_blocked((peer.id, true));
             (peer.spec.name.clone(), Avoidance::Tunnels { vxlan, esp })
         })
     }
@@ -159,7 +164,8 @@ impl ProbeState {
     fn on_answer(&mut self, now: Instant) -> bool {
         let was_expected = self.unanswered_probes > 0;
         self.unanswered_probes -= usize::from(was_expected);
-        (self.unanswered_rounds, self.last_reply) = (0, Some(now));
+        self.unanswered_rounds = 0;
+        self.last_reply = Some(now);
         was_expected
     }
 
@@ -182,7 +188,8 @@ fn monitored_paths(model: &Model, view: &View, hosts: &RemoteHosts) -> Vec<Path>
 }
 
 fn log_blocked(path: &Path) {
-    let (name, address) = (&path.peer.spec.name, path.peer.spec.address);
+    let name = &path.peer.spec.name;
+    let address = path.peer.spec.address;
     tracing::warn!(
         name, %address,
         "{} tunnel does not answer probes, so the backends behind it are avoided: run `heddle doctor`",

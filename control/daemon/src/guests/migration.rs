@@ -112,7 +112,8 @@ impl Daemon {
 
     fn send_lease(&self, attachment: &Attachment) {
         if let Some((address, end)) = self.state_of(attachment).lease {
-            let (mac, remaining) = (attachment.guest.mac.0, end.saturating_sub(since_epoch()));
+            let mac = attachment.guest.mac.0;
+            let remaining = end.saturating_sub(since_epoch());
             self.send_notice(&attachment.network, &Notice::Lease { mac, address, remaining });
         }
     }
@@ -137,7 +138,9 @@ impl Daemon {
                 let attachment = self.movable_guest(&network, MacAddr(mac))?;
                 let is_needed =
                     attachment.guest.is_standby || self.state_of(&attachment).lease.is_none();
-                (is_needed && attachment.guest.uses_lan_dhcp).then_some(())?;
+                if !is_needed || !attachment.guest.uses_lan_dhcp {
+                    return None;
+                }
                 self.record_lease(&attachment, address, remaining)
             }
             _ => None,

@@ -61,7 +61,8 @@ impl OldProcess {
     pub fn succeed(&mut self, path: &Path) -> Result<TakenOver, Error> {
         // Validate the configuration before the old process releases anything.
         config::ConfigFile::load(path).map_err(crate::Error::from)?;
-        let (version, pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let pid = std::process::id();
         let state_format = Some(STATE_FORMAT);
         self.0.send_message(&HandoffMessage::Hello {
             version,
@@ -106,7 +107,9 @@ impl OldProcess {
         let (sa_counters, _) = self.0.receive()?;
         let (started, sa_counters) = decode_sa_counters(&sa_counters).ok_or(Error::Confused)?;
         for (end, sa_counters) in sa_ends.iter().zip(&sa_counters) {
-            end.iter().for_each(|end| end.take_over(sa_counters));
+            if let Some(end) = end {
+                end.take_over(sa_counters);
+            }
         }
         switch.plane.resume_with_ports(&switch.ports)?;
         let downtime = monotonic().saturating_sub(started);

@@ -59,7 +59,8 @@ pub fn hand_over(
     daemon.cluster.state.thread.end();
     new_process.commit();
     let to_micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let (pause_us, took_ms) = (to_micros(pause), to_micros(started.elapsed()) / 1000);
+    let pause_us = to_micros(pause);
+    let took_ms = to_micros(started.elapsed()) / 1000;
     tracing::info!(version, pid, pause_us, took_ms, "hot restart: the new process has taken over");
     Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
 }
@@ -122,7 +123,9 @@ fn switch_over(
 
 /// Resumes forwarding after the new process has exited.
 fn roll_back(plane: &Plane, sa_ends: &[SaEnd], sa_counters: &SaCounters) -> Result<(), Error> {
-    sa_ends.iter().zip(sa_counters).for_each(|(end, sa_counters)| end.take_back(sa_counters));
+    for (end, sa_counters) in sa_ends.iter().zip(sa_counters) {
+        end.take_back(sa_counters);
+    }
     Ok(plane.resume()?)
 }
 

@@ -128,7 +128,9 @@ impl LocalState {
         plan: Plan,
         edits: &[Edit],
     ) -> Result<(), Error> {
-        let (started, mut added, mut removed) = (Instant::now(), Vec::new(), Vec::new());
+        let started = Instant::now();
+        let mut added = Vec::new();
+        let mut removed = Vec::new();
         let instance = self.switch.instance();
         for change in &plan.changes {
             match change {
@@ -224,7 +226,9 @@ impl LocalState {
         }
         self.store.write(records, &edits)?;
         self.departing_devices.retain(|device| !removed.contains(device));
-        removed.iter().for_each(|device| _ = self.stored_devices.remove(device));
+        for device in removed.iter() {
+            self.stored_devices.remove(device);
+        }
         Ok(())
     }
 

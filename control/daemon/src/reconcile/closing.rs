@@ -55,7 +55,9 @@ impl LocalState {
 
     /// Lets services accept connections again after [`close_services`](Self::close_services), whether or not the change was made.
     pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
-        self.closed.iter_mut().for_each(|closed| closed.names.retain(|name| !names.contains(name)));
+        for closed in &mut self.closed {
+            closed.names.retain(|name| !names.contains(name));
+        }
         self.closed.retain(|closed| !closed.names.is_empty());
         let result = self.switch.reopen_services(names);
         if let Err(error) = self.exit_on_error(result) {

@@ -46,7 +46,8 @@ impl LocalState {
         }
         self.commit(cluster, plan, &store_edits(kind, key, new.as_ref()))?;
         put_object(&mut self.objects, kind, key, new);
-        (self.validator, self.skipped_objects) = (validator, skipped);
+        self.validator = validator;
+        self.skipped_objects = skipped;
         Ok(())
     }
 
@@ -91,7 +92,9 @@ impl LocalState {
         let FullPlan { plan, validator, skipped } =
             self.plan_all(cluster, &self.file, objects.values())?;
         self.commit(cluster, plan, edits)?;
-        (self.objects, self.validator, self.skipped_objects) = (objects, validator, skipped);
+        self.objects = objects;
+        self.validator = validator;
+        self.skipped_objects = skipped;
         Ok(())
     }
 
@@ -142,7 +145,8 @@ impl LocalState {
         let Skipped::Clash { name, problem } = skipped else { return None };
         let is_same_object =
             |old: &Skipped| matches!(old, Skipped::Clash { name: old, .. } if old == name);
-        let (name, problem) = (name.clone(), problem.clone());
+        let name = name.clone();
+        let problem = problem.clone();
         (!self.skipped_objects.iter().any(is_same_object)).then_some(Error::Clash { name, problem })
     }
 

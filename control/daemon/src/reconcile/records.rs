@@ -67,7 +67,9 @@ impl LocalState {
         let ids = self.plugin_data.records.keys();
         let orphaned_keys: Vec<_> =
             ids.filter(|id| !network_exists(&id.network)).cloned().collect();
-        orphaned_keys.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
+        for id in &orphaned_keys {
+            self.plugin_data.records.remove(id);
+        }
         let edits: Vec<_> = orphaned_keys.into_iter().map(|id| Edit::Data(id, None)).collect();
         if !edits.is_empty()
             && let Err(error) = self.write_store(&[], edits)

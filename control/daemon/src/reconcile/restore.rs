@@ -100,7 +100,8 @@ impl LocalState {
                 }
             }
         };
-        (self.validator, self.skipped_objects) = (validator, skipped);
+        self.validator = validator;
+        self.skipped_objects = skipped;
         self.log_skipped_objects();
         plan.next.forget_owners();
         // Keys are negotiated while the devices are opened.
@@ -157,7 +158,8 @@ impl LocalState {
             }
             _ => true,
         };
-        let (count, objects) = (self.objects.len(), self.objects.iter());
+        let count = self.objects.len();
+        let objects = self.objects.iter();
         let kept_objects =
             objects.filter(|((_, key), object)| !kind::is_cluster_key(key) || is_planned(object));
         self.objects = kept_objects.map(|(key, object)| (key.clone(), object.clone())).collect();

@@ -64,7 +64,8 @@ impl Pcapng {
             IfDescription(Cow::Borrowed(description)),
             IfTsResol(NANOSECOND_RESOLUTION),
         ];
-        let (linktype, snaplen) = (DataLink::ETHERNET, self.snaplen);
+        let linktype = DataLink::ETHERNET;
+        let snaplen = self.snaplen;
         let block = InterfaceDescriptionBlock { linktype, snaplen, options };
         // The writer keeps interface descriptions, so they must be owned.
         self.write_block(block.into_owned());

@@ -84,7 +84,9 @@ impl Explanation {
         let to_json = |events: &[TraceEvent]| {
             events.iter().map(|event| TraceLine { told: event, names }.to_json()).collect()
         };
-        let (to, steps, replies) = (port_names.collect(), to_json(events), to_json(reply_events));
+        let to = port_names.collect();
+        let steps = to_json(events);
+        let replies = to_json(reply_events);
         let text = String::new();
         let explanation = Self { passes, to, drops, note, offload, steps, answers: replies, text };
         let all_events = events.iter().chain(reply_events);

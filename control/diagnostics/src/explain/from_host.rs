@@ -58,7 +58,8 @@ impl HostKernel<'_> {
         let is_forwarded =
             dnat_to.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
         let verdict = is_forwarded.then(|| {
-            let (source, destination) = (client.ip(), to.ip());
+            let source = client.ip();
+            let destination = to.ip();
             let ports = Some((client.port(), to.port()));
             let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
             KernelVerdict::for_inbound(&flow, [&self.setup.device, device], service.ip())

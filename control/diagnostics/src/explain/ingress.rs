@@ -395,9 +395,11 @@ fn resolve_addresses(
             }
         },
     };
-    let (from, to) = (addresses_of(&flow.source.host), addresses_of(&flow.destination.host));
+    let from = addresses_of(&flow.source.host);
+    let to = addresses_of(&flow.destination.host);
     if to.is_empty() {
-        let (name, network) = (flow.destination.host.to_string(), network.spec.name.clone());
+        let name = flow.destination.host.to_string();
+        let network = network.spec.name.clone();
         return Err(RequestError::NoReceiver(name, network));
     }
     let address_pairs = from.iter().flat_map(|from| to.iter().map(move |to| [*from, *to]));

@@ -98,7 +98,8 @@ struct LiveState {
 impl Simulator {
     /// A snapshot of the running switch.
     pub fn of(switch: &Switch) -> Self {
-        let (plane, model) = (&switch.plane, switch.inventory.model());
+        let plane = &switch.plane;
+        let model = switch.inventory.model();
         let active_ports = switch.ports.iter().filter(|(_, port)| port.served().is_some());
         let has_nat_entries = plane.entries_created()[0] > 0;
         let has_acls = model.networks.values().any(|network| network.spec.acl.is_some())
@@ -241,7 +242,8 @@ impl Simulator {
         input: &IngressFrame,
     ) -> Result<Option<conntrack::Table>, SharedError> {
         let Some(table) = table else { return Ok(None) };
-        let (v4, v6) = (byte_windows::<4>(&input.frame), byte_windows::<16>(&input.frame));
+        let v4 = byte_windows::<4>(&input.frame);
+        let v6 = byte_windows::<16>(&input.frame);
         let is_in_frame = |socket: Socket| match IpAddr::from(socket.address) {
             IpAddr::V4(address) => v4.contains(&address.octets()),
             IpAddr::V6(address) => v6.contains(&address.octets()),

@@ -35,8 +35,10 @@ pub(super) fn ip_packet(
     is_syn: bool,
 ) -> Option<(u16, Vec<u8>)> {
     let (ethertype, ip) = ip_builder(source.ip(), destination.ip(), 64)?;
-    let (from, to) = (source.port(), destination.port());
-    let (payload, mut packet) = (vec![0; payload.into()], Vec::new());
+    let from = source.port();
+    let to = destination.port();
+    let payload = vec![0; payload.into()];
+    let mut packet = Vec::new();
     let result = match (protocol, ethertype) {
         (Protocol::Tcp, _) => {
             let tcp = ip.tcp(from, to, 1, u16::MAX);

@@ -77,7 +77,8 @@ impl OfflineEngine {
     ) -> Result<Self, PlaneError> {
         let (fdb, mut pools) = plane::memory(memory, 2, [SEED, SEED])?;
         let tables = Publication::new(Arc::new(tables), 1);
-        let (host_pool, pool) = (pools.remove(1), pools.remove(0));
+        let host_pool = pools.remove(1);
+        let pool = pools.remove(0);
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
         // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for its transmission.
         let (producer, trace_events) =
@@ -86,7 +87,8 @@ impl OfflineEngine {
         let (to_worker, from_host) = RingBuffer::new(BATCH);
         let (mut host_stack, to_host) = SteppedHost::new(host_pool, to_worker);
         // There is only one worker, so it needs no ring to other workers.
-        let (to, from) = (vec![None], vec![from_host]);
+        let to = vec![None];
+        let from = vec![from_host];
         let rings = Rings { to, from, host: Some(to_host), ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
         for network in model.networks.values() {

@@ -54,7 +54,8 @@ impl Merge {
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
         let Some(Reverse((time, index))) = self.next_times.pop() else { return Ok(None) };
         let source = &mut self.sources[index];
-        let (port, bytes) = (source.port, std::mem::take(&mut source.bytes));
+        let port = source.port;
+        let bytes = std::mem::take(&mut source.bytes);
         self.read_ahead(index)?;
         let count = self.frame_counts.entry(port).or_default();
         *count += 1;

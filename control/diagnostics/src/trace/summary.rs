@@ -45,7 +45,8 @@ impl FrameSummary<'_> {
         let Some(arp) = self.header_at::<arp::Packet>(self.layers.l3) else {
             return write!(f, " arp");
         };
-        let (sender, target) = (arp.sender(), arp.target());
+        let sender = arp.sender();
+        let target = arp.target();
         match arp.operation.get() {
             arp::REQUEST => write!(f, " arp {sender} asks for {target}"),
             arp::REPLY => write!(f, " arp {sender} is at {}", arp.sender_hardware_address),

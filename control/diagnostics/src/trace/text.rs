@@ -51,7 +51,8 @@ impl fmt::Display for TraceLine<'_> {
         let names = self.names;
         match *self.told {
             TraceEvent::Entered { at, port, len, layers, ref head } => {
-                let (seconds, nanos) = (at.0 / Nanos::SECOND.0, at.0 % Nanos::SECOND.0);
+                let seconds = at.0 / Nanos::SECOND.0;
+                let nanos = at.0 % Nanos::SECOND.0;
                 write!(f, "{seconds}.{nanos:09} {}", names.port(port))?;
                 if let Some(network) = names.network_of(port) {
                     write!(f, " in {network}")?;
@@ -66,7 +67,8 @@ impl fmt::Display for TraceLine<'_> {
             }
             TraceEvent::Opened(tunnel) => write!(f, "  decrypt  esp from {}", names.port(tunnel)),
             TraceEvent::Decapsulated { tunnel, vni, segment } => {
-                let (peer, network) = (names.port(tunnel), names.network(segment));
+                let peer = names.port(tunnel);
+                let network = names.network(segment);
                 write!(f, "  decap    vxlan {vni} from {peer}: {network}")
             }
             TraceEvent::Admitted => write!(f, "  admit    source allowed"),

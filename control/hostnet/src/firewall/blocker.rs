@@ -48,7 +48,8 @@ impl Blocker {
             Some(backend) => (format!("{} table", backend.program(version)), "rule"),
             None => (format!("nftables table {}", nft_family(table)), "the rule with handle"),
         };
-        let (table, chain) = (format!("{kind} {}", table.name), chain.to_owned());
+        let table = format!("{kind} {}", table.name);
+        let chain = chain.to_owned();
         let rule = rule.map(|number| format!("{rule_label} {number}"));
         Self { table, chain, rule, fix: String::new() }
     }
@@ -76,10 +77,13 @@ impl fmt::Display for Blocker {
 fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) -> String {
     let name = &table.name;
     let Some(backend) = table.backend else {
-        let (family, name, chain) = (nft_family(table), nft_quote(name), nft_quote(chain));
+        let family = nft_family(table);
+        let name = nft_quote(name);
+        let chain = nft_quote(chain);
         return format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage));
     };
-    let (program, matches) = (backend.program(packet.version), iptables_match(packet, stage));
+    let program = backend.program(packet.version);
+    let matches = iptables_match(packet, stage);
     let table_flag =
         if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
     format!("{program}{table_flag} -A {} {matches} -j ACCEPT", shell_word(chain))

@@ -129,7 +129,8 @@ impl<'a> Evaluation<'a> {
 
     /// The verdicts of a rule that matches, and whether the packet can also reach the next rule.
     fn eval_action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
-        let (no_verdict, drop_rule) = (Verdicts::default(), Some((chain, Some(rule.number))));
+        let no_verdict = Verdicts::default();
+        let drop_rule = Some((chain, Some(rule.number)));
         match &rule.action {
             Action::Continue => (no_verdict, true),
             Action::Accept | Action::Translate => {
@@ -170,7 +171,9 @@ impl Condition {
             Self::Unknown => None,
             Self::Test { field, mask, ranges, negated } => {
                 let mut value = stage.load(*field)?;
-                value.iter_mut().zip(mask).for_each(|(byte, mask)| *byte &= mask);
+                for (byte, mask) in value.iter_mut().zip(mask) {
+                    *byte &= mask;
+                }
                 for range in ranges {
                     let value = value.get(..range.start().len())?;
                     if (range.start().as_slice()..=range.end().as_slice()).contains(&value) {

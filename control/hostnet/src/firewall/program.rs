@@ -85,7 +85,8 @@ impl Program {
     fn capture_output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
         // Capture output in memfds: unlike a pipe, a file cannot fill up and block the program.
         let new_memfd = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
-        let (stdout, stderr) = (new_memfd()?, new_memfd()?);
+        let stdout = new_memfd()?;
+        let stderr = new_memfd()?;
         let env_vars = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));
         let mut command = Command::new(&self.0);
         command.args(arguments).env_clear().envs(env_vars).env("PATH", SYSTEM_PATH);

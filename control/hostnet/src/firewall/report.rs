@@ -21,7 +21,9 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
     let mut auto_ruleset = ruleset.clone();
-    devices.iter().for_each(|(device, _)| auto_ruleset.add_allow_rules(device));
+    for (device, _) in devices.iter() {
+        auto_ruleset.add_allow_rules(device);
+    }
     let evaluate = |(subnet, traffic, packet)| Forwarding {
         subnet,
         traffic,

@@ -57,7 +57,8 @@ impl Stage {
                 }
             }
         } else if matches!(hook, Hook::Postrouting) && priority >= SNAT_PRIO {
-            (packet.source, packet.source_port) = (None, None);
+            packet.source = None;
+            packet.source_port = None;
             is_nat_status_known = routed_packet.connection == Connection::Reply;
         }
         Self { hook, priority, packet, destination_type, is_nat_status_known }

@@ -69,12 +69,14 @@ impl Watcher {
         let name_error = |desired: &Option<Request>| {
             unusable_name(&desired.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
-        let (old_error, error) = (name_error(&self.desired_access), name_error(&desired));
+        let old_error = name_error(&self.desired_access);
+        let error = name_error(&desired);
         if let Some(cause) = error.filter(|error| Some(error) != old_error.as_ref()) {
             tracing::warn!("firewall: {cause}; change outside.device");
         }
         if self.thread.is_none() {
-            let ((sender, changes), state) = (channel(), self.state_dir.clone());
+            let (sender, changes) = channel();
+            let state = self.state_dir.clone();
             let builder = thread::Builder::new().name("firewall".to_owned());
             let docker_bridges = Arc::clone(&self.docker_bridges);
             match builder.spawn(move || run(&changes, state.as_deref(), &docker_bridges)) {
@@ -99,7 +101,8 @@ impl Watcher {
 
     /// Ends the thread, and leaves the rules as they are.
     pub fn suspend(&mut self) {
-        (self.desired_access, self.thread) = (None, None);
+        self.desired_access = None;
+        self.thread = None;
     }
 
     /// Removes the rules that an earlier process has left for a device, on the calling thread.
@@ -212,8 +215,8 @@ impl Reconciler {
 
     /// Edits heddle's allow rules to match `access`. Returns whether any edit was attempted.
     fn edit_rules(&mut self) -> bool {
-        let (device, desired_rules) =
-            (&self.access.device, |version| self.access.allow_rules(&self.setup, version));
+        let device = &self.access.device;
+        let desired_rules = |version| self.access.allow_rules(&self.setup, version);
         let edit_table = |table| {
             Ok(iptables::reconcile(table, device, self.setup.last_drop_is_policy, desired_rules)?)
         };
@@ -237,7 +240,8 @@ impl Reconciler {
             if self.next_read[index].is_some_and(|due| now < due) {
                 continue;
             }
-            let (start, is_legacy) = (Instant::now(), index == 1);
+            let start = Instant::now();
+            let is_legacy = index == 1;
             let tables = if is_legacy {
                 read::legacy_tables().map(Some).map_err(Error::from)
             } else {
@@ -260,7 +264,8 @@ impl Reconciler {
         let generation = Some(nftables.generation()?);
         let read = || read::nft_tables(&mut nftables, &self.access.device);
         let tables = (generation != self.nft_generation).then(read).transpose()?;
-        (self.nftables, self.nft_generation) = (Some(nftables), generation);
+        self.nftables = Some(nftables);
+        self.nft_generation = generation;
         Ok(tables)
     }
 

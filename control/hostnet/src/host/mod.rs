@@ -255,7 +255,9 @@ impl Host {
     /// Applies the setup again in full, ignoring the cached state.
     pub fn renew(&mut self) {
         if self.setup.is_some() {
-            self.tables.values_mut().for_each(|rules| rules.table.chains.clear());
+            for rules in self.tables.values_mut() {
+                rules.table.chains.clear();
+            }
             self.link_routes = Default::default();
             self.devices.invalidate();
             self.configure_kernel();

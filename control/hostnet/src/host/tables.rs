@@ -133,7 +133,8 @@ impl Host {
         let obsolete_tables: Vec<_> =
             self.tables.keys().filter(|name| !is_desired(name)).cloned().collect();
         for rules in tables {
-            let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
+            let table = &rules.table;
+            let installed = self.tables.get(&rules.table.name);
             if installed != Some(&rules) {
                 let is_new = installed.is_none_or(|installed| installed.table.chains.is_empty());
                 self.nftables()?.replace_with(table, &rules.sets)?;

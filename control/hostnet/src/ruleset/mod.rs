@@ -141,7 +141,8 @@ impl TableWithSets {
         for chain in chains.extract_if(.., |chain| chain.hook == Hook::Forward) {
             rules.extend(chain.rules);
         }
-        let (kind, hook) = (ChainKind::Filter, Hook::Forward);
+        let kind = ChainKind::Filter;
+        let hook = Hook::Forward;
         chains.insert(0, Chain { name: "forward", kind, hook, priority: FILTER_PRIO, rules });
         self.sets = sets.0;
     }
@@ -151,7 +152,8 @@ impl TableWithSets {
 /// they accept would also pass the guard table, which restricts forwarding.
 fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
-    let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
+    let accept = || Rule::new([], Action::Accept);
+    let drop = || Rule::new([], Action::Drop);
     // Accept hairpin traffic, whose input and output device are the same: routes via an endpoint, and bridged frames with `br_netfilter`.
     let hairpin_set = device_names(setup, |device| device.is_bridge || !device.is_isolated);
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
@@ -235,7 +237,8 @@ fn shared_link_snat(setup: &HostSetup) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
     for transit in &setup.transits {
-        let (is_v4, host) = (transit.heddle.is_ipv4(), transit.host.addr());
+        let is_v4 = transit.heddle.is_ipv4();
+        let host = transit.host.addr();
         let snat_to_host = |client: Option<Match>| {
             let conditions = [output(), Match::IsIpv4(is_v4)].into_iter().chain(client);
             Rule::new(conditions, Action::Snat(transit.client))

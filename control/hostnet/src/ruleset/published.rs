@@ -184,7 +184,8 @@ fn group_ports(setup: &HostSetup) -> BTreeMap<GroupKey, Group> {
             let keeps_ports = publication.targets.contains(&socket.ip())
                 || socket.port() == *publication.ports.start()
                     && publication.ports.len() > MAX_MAPPED_RANGE;
-            let (is_v4, dnat_ip) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
+            let is_v4 = socket.is_ipv4();
+            let dnat_ip = keeps_ports.then(|| socket.ip());
             let needs_mark = marked_subnets.iter().any(|subnet| subnet.contains(&socket.ip()));
             let key = GroupKey {
                 clients,
@@ -283,8 +284,8 @@ fn redirect_rules(setup: &HostSetup) -> Vec<Rule> {
                 if forward.has_dnat(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
             rules.extend(client_matches.into_iter().map(|client| {
                 let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
-                let (address, protocol) =
-                    (match_daddr(publication.address, is_v4), publication.protocol);
+                let address = match_daddr(publication.address, is_v4);
+                let protocol = publication.protocol;
                 let matches = [address, Match::Protocol(protocol), ports];
                 let conditions = matches.into_iter().chain(client).chain([Match::ToLocal]);
                 Rule::new(conditions, Action::DestinationPort(port))

@@ -82,7 +82,8 @@ impl SaEpochs {
             |(worker, &spi)| Command::InstallOutbound(secret.sa(sender, worker, spi, params));
         let commands = params.workers().zip(&spis).map(install).collect();
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
-        let (installed_at, expires_at) = (cx.now, cx.now + params.lifetime());
+        let installed_at = cx.now;
+        let expires_at = cx.now + params.lifetime();
         self.outbound = Some(OutboundEpoch { spis, cipher, in_udp, installed_at, expires_at });
         commands
     }

@@ -25,7 +25,8 @@ pub fn obsolete_warnings(model: &Model) -> Vec<String> {
 pub fn bridge_acl_warnings(model: &Model) -> impl Iterator<Item = (&str, String)> {
     let with_acl = model.networks.values().filter(|network| network.spec.acl.is_some());
     with_acl.filter_map(|network| {
-        let (name, bridge) = (&*network.spec.name, network.spec.bridge()?);
+let name = &*network.spec.name;
+let bridge = network.spec.bridge()?;
         let warning = format!(
             "the acl of network {name} applies only to its endpoints: devices that are added to the bridge {bridge} reach each \
              other and the host without it"
@@ -70,7 +71,8 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
         warnings.extend(service.spec.backends.iter().filter_map(|backend| {
-            let (target, name) = (&backend.place, &service.spec.name);
+            let target = &backend.place;
+            let name = &service.spec.name;
             let warning = backend_warning(model, service, target)?;
             Some(match target {
                 // The warning goes to the log, and a label's value may be a secret.

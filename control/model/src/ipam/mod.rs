@@ -347,7 +347,8 @@ impl Ipam {
     ) -> Result<Record, Error> {
         let quarantine_end = now.saturating_add(self.quarantine);
         let state = self.network_mut(network)?;
-        let (network, owner) = (network.to_owned(), owner.to_owned());
+        let network = network.to_owned();
+        let owner = owner.to_owned();
         let mut lease = Lease { owner, rests_until: None };
         if state.leases.get(&address) != Some(&lease) {
             return Err(Error::NotHeld { network, address, owner: lease.owner });
@@ -437,7 +438,8 @@ impl Network {
         let pools: Vec<&Pool> = self.pools.iter().filter(|pool| is_candidate(pool)).collect();
         let ranges: Vec<String> = pools.iter().map(|pool| pool.subnet.range.to_string()).collect();
         let is_in_pools = |address: &IpAddr| pools.iter().any(|p| p.subnet.range.contains(address));
-        let (mut held, mut resting) = (0, 0);
+        let mut held = 0;
+        let mut resting = 0;
         for (_, lease) in self.leases.iter().filter(|(address, _)| is_in_pools(address)) {
             match lease.rests_until {
                 None => held += 1,

@@ -68,7 +68,8 @@ impl Pool {
     /// until that conflict is resolved.
     pub(super) fn free_count(&self, InUse { leases, remote_ips }: InUse<'_>) -> u128 {
         let Subnet { prefix, range, .. } = self.subnet;
-        let (first, last) = (range.network(), range.broadcast());
+        let first = range.network();
+        let last = range.broadcast();
         let first_and_last = BTreeSet::from([prefix.network(), prefix.broadcast()]);
         let boundaries = first_and_last.iter().filter(|boundary| !self.subnet.is_host(**boundary));
         let unusable_count =
@@ -121,7 +122,8 @@ impl Pool {
     /// the subnet's size.
     pub(super) fn next_free(&mut self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
         let range = self.subnet.range;
-        let (first, last) = (to_number(range.network()), to_number(range.broadcast()));
+        let first = to_number(range.network());
+        let last = to_number(range.broadcast());
         // The added 2 accounts for the network and broadcast addresses.
         let max_in_use =
             in_use.leases.len() + in_use.remote_ips.len() + self.reserved_ips.len() + 2;

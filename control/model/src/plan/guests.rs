@@ -57,7 +57,8 @@ impl Planner<'_> {
     fn reject_leased_addresses(&mut self, port: &config::Port) {
         for address in port.addresses.iter().map(|address| address.ip) {
             if let Some(owner) = self.local_owner(&port.network, address) {
-                let (remote, network) = (format!("`{}`", port.name), port.network.clone());
+                let remote = format!("`{}`", port.name);
+                let network = port.network.clone();
                 self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
             }
         }

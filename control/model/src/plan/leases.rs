@@ -14,10 +14,18 @@ impl Planner<'_> {
     /// Releases unused leases, claims all explicit addresses, and only then allocates automatic ones.
     pub(super) fn plan_leases(&mut self, desired: &Desired) {
         self.release_unused_leases(desired);
-        desired.ports.iter().for_each(|(_, port)| self.claim_addresses(port));
-        desired.services().for_each(|service| self.claim_vips(service));
-        desired.ports.iter().for_each(|(_, port)| self.allocate_addresses(port));
-        desired.services().for_each(|service| self.allocate_vips(service));
+        for (_, port) in &desired.ports {
+            self.claim_addresses(port);
+        }
+        for service in desired.services() {
+            self.claim_vips(service);
+        }
+        for (_, port) in &desired.ports {
+            self.allocate_addresses(port);
+        }
+        for service in desired.services() {
+            self.allocate_vips(service);
+        }
     }
 
     fn release_unused_leases(&mut self, desired: &Desired) {

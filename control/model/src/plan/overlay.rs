@@ -54,7 +54,8 @@ impl Inventory {
 impl Planner<'_> {
     pub(crate) fn plan_underlay(&mut self, desired: &Desired) {
         let Some(spec) = &desired.underlay else { return };
-        let (device, link) = (&spec.device, self.next.link.clone());
+        let device = &spec.device;
+        let link = self.next.link.clone();
         let is_ipv4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
         let is_peer_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
         let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
@@ -69,7 +70,8 @@ impl Planner<'_> {
             .or_else(address_of_any_family)
             .or_else(placeholder_address);
         let Some(address) = address else {
-            let (device, family) = (device.clone(), if is_ipv4 { Family::V4 } else { Family::V6 });
+            let device = device.clone();
+            let family = if is_ipv4 { Family::V4 } else { Family::V6 };
             return self.errors.push(PlanError::NoUnderlayAddress { device, family });
         };
         if let Some((_, peer)) = desired.peers.iter().find(|(_, peer)| peer.address == address) {
@@ -160,7 +162,8 @@ impl Planner<'_> {
         if fits_underlay || old_mtu == Some(mtu) || !self.is_underlay_mtu_known {
             return Some(mtu);
         }
-        let (network, most) = (spec.name.clone(), max_mtu.map_or(0, Mtu::bytes));
+        let network = spec.name.clone();
+        let most = max_mtu.map_or(0, Mtu::bytes);
         self.errors.push(PlanError::Mtu { network, mtu, most, underlay: underlay.mtu });
         None
     }
@@ -174,7 +177,9 @@ impl Planner<'_> {
             }
         };
         if desired.keeps_remotes {
-            self.old.services.values().for_each(|service| mark_vips(&service.spec, false, ipam));
+            for service in self.old.services.values() {
+                mark_vips(&service.spec, false, ipam);
+            }
         } else {
             let mut remote_ips: HashMap<&str, Vec<IpAddr>> = HashMap::new();
             for (_, remote) in &desired.remotes {
@@ -186,7 +191,9 @@ impl Planner<'_> {
                 ipam.set_elsewhere(&network.name, addresses);
             }
         }
-        desired.services().for_each(|service| mark_vips(service, true, ipam));
+        for service in desired.services() {
+            mark_vips(service, true, ipam);
+        }
     }
 
     /// Rejects remotes and other hosts' services whose addresses are leased locally.
@@ -204,7 +211,8 @@ impl Planner<'_> {
             let find_service =
                 || desired.services().find(|spec| service_has_ip(spec)).map(|spec| spec.title());
             if let Some(remote) = remote.map(ToString::to_string).or_else(find_service) {
-                let (network, owner) = (network.to_owned(), owner.to_owned());
+                let network = network.to_owned();
+                let owner = owner.to_owned();
                 self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
             }
         }

@@ -45,7 +45,8 @@ impl<'a> Planner<'a> {
 
     pub(super) fn plan_uplinks(&mut self, desired: &Desired) {
         for (device, spec) in uplink::uplink_specs(desired) {
-            let (network, mtu) = (spec.network, spec.mtu);
+            let network = spec.network;
+            let mtu = spec.mtu;
             // A device can have only one XDP program, so a parent that is also the underlay uses AF_PACKET.
             let (name, io) = match &desired.underlay {
                 Some(underlay) if underlay.device == device => {
@@ -58,7 +59,8 @@ impl<'a> Planner<'a> {
             let Some(id) = self.assign_port_id(network, owner, old.map(|old| old.id)) else {
                 continue;
             };
-            let (mut trunk, mut ageing) = (Trunk::default(), BTreeMap::new());
+            let mut trunk = Trunk::default();
+            let mut ageing = BTreeMap::new();
             for (tagging, interval) in spec.into_segments() {
                 let old_segment = old.and_then(|old| uplink::existing_segment(&old.trunk, tagging));
                 let old_segment = old_segment.filter(|segment| !ageing.contains_key(segment));
@@ -71,7 +73,8 @@ impl<'a> Planner<'a> {
                 let Some(new_trunk) = self.record_vlan_error(network, result) else { return };
                 trunk = new_trunk;
             }
-            let (generation, device) = (self.next.ids.generation(id), device.to_owned());
+            let generation = self.next.ids.generation(id);
+            let device = device.to_owned();
             let trunk = Arc::new(trunk);
             let uplink = Uplink { id, generation, device, name, io, mtu, trunk, ageing };
             self.next.model.uplinks.insert(uplink.device.clone(), Arc::new(uplink));
@@ -111,7 +114,8 @@ impl<'a> Planner<'a> {
         publishes: bool,
     ) -> Option<()> {
         let old = self.old.networks.get(&spec.name);
-        let (mut vlan, mut trunk) = (None, None);
+        let mut vlan = None;
+        let mut trunk = None;
         let id = if let Some(parent) = spec.parent.as_ref().filter(|_| spec.is_on_lan()) {
             let uplink = self.next.model.uplinks.get(&parent.device)?;
             let id = uplink.segment(&parent.lan);
@@ -187,7 +191,8 @@ impl<'a> Planner<'a> {
             let Some(mac) = port.mac else { continue };
             let is_new = self.old.endpoints.get(&port.name).is_none_or(|old| old.mac != mac);
             if let Some(owner) = default_mac_owners.get(&(&*port.network, mac)).filter(|_| is_new) {
-                let (endpoint, network) = (port.name.clone(), port.network.clone());
+                let endpoint = port.name.clone();
+                let network = port.network.clone();
                 let owner = (*owner).clone();
                 self.errors.push(PlanError::TakenMac { endpoint, network, mac, owner });
             }
@@ -218,7 +223,8 @@ impl<'a> Planner<'a> {
             None => (0..=u32::MAX).map(derive_mac).find(|&mac| !is_remote(mac) && claim_mac(mac)),
         };
         let Some(mac) = mac else {
-            let (endpoint, network) = (port.name.clone(), port.network.clone());
+            let endpoint = port.name.clone();
+            let network = port.network.clone();
             let mac = port.mac.unwrap_or_default();
             return self.errors.push(PlanError::GatewayMac { endpoint, network, mac });
         };
@@ -233,7 +239,8 @@ impl<'a> Planner<'a> {
         let owner = Owner::Endpoint(&port.name);
         let Some(id) = self.assign_port_id(&port.name, owner, old_id) else { return };
         self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive_mac(0);
-        let (generation, spec) = (self.next.ids.generation(id), port.clone());
+        let generation = self.next.ids.generation(id);
+        let spec = port.clone();
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         self.next.model.insert_endpoint(Arc::new(endpoint));
     }
@@ -241,7 +248,8 @@ impl<'a> Planner<'a> {
     /// Retires every port and segment ID that the old model uses and the new one does not.
     pub(super) fn retire_unused_ids(&mut self) -> Retired {
         let Inventory { model, ids, .. } = &mut self.next;
-        let ((segments, ports), (old_segments, old_ports)) = (used_ids(model), used_ids(self.old));
+        let (segments, ports) = used_ids(model);
+        let (old_segments, old_ports) = used_ids(self.old);
         let segments = old_segments.difference(&segments).copied();
         let ports = old_ports.difference(&ports).copied();
         Retired {

@@ -68,17 +68,21 @@ impl Planner<'_> {
         let ports =
             || services.iter().flat_map(|spec| spec.ports.iter().map(move |port| (*spec, port)));
         let mut claims = PortClaims::default();
-        ports().for_each(|(spec, port)| claims.insert(*port, &spec.name));
+        for (spec, port) in ports() {
+            claims.insert(*port, &spec.name);
+        }
         let auto_listeners: Vec<_> = ports()
             .filter(|(_, port)| port.published.is_some_and(|published| published.port.is_none()))
             .map(|(spec, port)| (listener_key(spec, port), *port))
             .collect();
         let old_allocations = std::mem::take(&mut self.next.published_ports);
-        let (mut allocations, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
+        let mut allocations = AllocatedPorts::default();
+        let mut used_ports = HashSet::new();
         for (key, listener) in &auto_listeners {
             let Some(&port) = old_allocations.get(key) else { continue };
             if let Some((_, service)) = claims.conflict(with_published_port(*listener, port)) {
-                let (service, owner) = (service.to_owned(), key.0.clone());
+                let service = service.to_owned();
+                let owner = key.0.clone();
                 self.errors.push(PlanError::Published { service, port, owner });
             }
             used_ports.insert((listener.protocol, port));
@@ -116,7 +120,8 @@ impl Planner<'_> {
 /// All ports of the range, starting at a hash of the service and its port. A new service thus
 /// rarely gets the port of a removed one, and TCP and UDP get the same port if it is free.
 fn candidate_ports((service, _, port): &ListenerKey) -> impl Iterator<Item = u16> {
-    let (first, last) = (*ALLOCATION_RANGE.start(), *ALLOCATION_RANGE.end());
+    let first = *ALLOCATION_RANGE.start();
+    let last = *ALLOCATION_RANGE.end();
     let hash = fnv1a(format!("{service} {port}").bytes());
     let start =
         u16::try_from(hash % ALLOCATION_RANGE.len() as u64).map_or(first, |offset| first + offset);

@@ -95,7 +95,9 @@ impl Inventory {
     /// changes.
     pub fn fail_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
-            service.standings.iter_mut().for_each(|status| status.is_failing = true);
+            for status in &mut service.standings {
+                status.is_failing = true;
+            }
             service.removed.clear();
         })
     }
@@ -106,12 +108,14 @@ impl Inventory {
         services: &BTreeSet<String>,
         change: impl Fn(&mut Service),
     ) -> Option<Plan> {
-        let (mut next, mut changes) = (None, Vec::new());
+        let mut next = None;
+        let mut changes = Vec::new();
         for old in services.iter().filter_map(|name| self.model.services.get(name)) {
             let mut new = (**old).clone();
             change(&mut new);
             if new != **old {
-                let (old, new) = (Arc::clone(old), Arc::new(new));
+                let old = Arc::clone(old);
+                let new = Arc::new(new);
                 next.get_or_insert_with(|| self.clone()).model.insert_service(Arc::clone(&new));
                 changes.push(Change::ServiceChanged { old, new });
             }
@@ -154,13 +158,15 @@ impl Planner<'_> {
             Some(_) => spec.vips.clone(),
             None => leased.iter().map(IpNet::addr).collect(),
         };
-        let (old, drains) = (old.map(|old| &**old), &self.next.drains);
+        let old = old.map(|old| &**old);
+        let drains = &self.next.drains;
         let drain_start =
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
         let standings = Service::standings(old, spec, drain_start, self.now);
         let removed = Service::removed_backends(old, spec, drains, self.now);
         let ports = published::resolved_listeners(spec, &self.next.published_ports);
-        let (segment, spec) = (network.id, Arc::clone(spec));
+        let segment = network.id;
+        let spec = Arc::clone(spec);
         let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.next.model.insert_service(Arc::clone(&service));
         Some(service)

@@ -163,7 +163,8 @@ impl Planner<'_> {
         let next = &mut self.next;
         let id = next.ids.allocate_port().ok()?;
         let generation = next.ids.generation(id);
-        let (origin, segments) = (Origin::Api, next.peer_segments(id, &spec.name));
+        let origin = Origin::Api;
+        let segments = next.peer_segments(id, &spec.name);
         let peer = Arc::new(Peer { id, generation, origin, spec: spec.clone(), segments });
         next.model.peers.insert(spec.name.clone(), Arc::clone(&peer));
         self.plan.changes.push(Change::PeerAdded(peer));
@@ -171,7 +172,8 @@ impl Planner<'_> {
     }
 
     fn change_peer(&mut self, old: &Arc<Peer>, new: Peer) {
-        let (old, new) = (Arc::clone(old), Arc::new(new));
+        let old = Arc::clone(old);
+        let new = Arc::new(new);
         if old != new {
             self.next.model.peers.insert(new.spec.name.clone(), Arc::clone(&new));
             self.plan.changes.push(Change::PeerChanged { old, new });
@@ -217,8 +219,8 @@ impl Planner<'_> {
     }
 
     fn add_remote(&mut self, spec: &Arc<config::Remote>) -> Option<Arc<Remote>> {
-        let (network, peer) =
-            (self.old.networks.get(&spec.network)?, self.old.peers.get(&spec.peer)?);
+        let network = self.old.networks.get(&spec.network)?;
+        let peer = self.old.peers.get(&spec.peer)?;
         let remote = Arc::new(Remote::new(Origin::Api, spec, network, peer.id));
         for address in &spec.addresses {
             self.mark_remote_ip(&spec.network, address.ip, || spec.to_string());
@@ -260,15 +262,18 @@ impl Planner<'_> {
         let addresses = self.take_leased_ips(spec);
         let ips = || addresses.iter().map(|net| net.addr());
         let mac = spec.mac.unwrap_or_else(|| config::default_mac(&network.spec, ips, &spec.name));
-        let (next, key) = (&mut self.next, (network.id, mac));
+        let next = &mut self.next;
+        let key = (network.id, mac);
         let is_mac_taken =
             next.model.residents.contains_key(&key) || next.model.remotes.contains_key(&key);
         if is_mac_taken || mac == network.gateway_mac {
             return None;
         }
         let id = next.ids.allocate_port().ok()?;
-        let (generation, segment) = (next.ids.generation(id), network.id);
-        let (origin, spec) = (Origin::Api, spec.clone());
+        let generation = next.ids.generation(id);
+        let segment = network.id;
+        let origin = Origin::Api;
+        let spec = spec.clone();
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         let endpoint = Arc::new(endpoint);
         next.model.insert_endpoint(Arc::clone(&endpoint));
@@ -331,7 +336,9 @@ impl Planner<'_> {
             let specs = Vec::from_iter(specs.map(|spec| &**spec));
             self.allocate_published_ports(&specs, &BTreeSet::new());
         }
-        old_service.iter().for_each(|old_service| self.release_vips(old_service, new));
+        if let Some(old_service) = old_service {
+            self.release_vips(old_service, new);
+        }
         let new_service =
             transpose_lookup(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
         if let Some(spec) = new.or(old) {
@@ -362,7 +369,8 @@ impl Planner<'_> {
     fn mark_remote_ip(&mut self, network: &str, address: IpAddr, remote_name: impl Fn() -> String) {
         let lease = self.next.ipam.lease(network, address);
         if let Some(Lease { owner, rests_until: None }) = lease.cloned() {
-            let (remote, network) = (remote_name(), network.to_owned());
+            let remote = remote_name();
+            let network = network.to_owned();
             self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
         }
         self.next.ipam.move_elsewhere(network, address, true);
@@ -370,7 +378,8 @@ impl Planner<'_> {
 
     /// Releases the VIPs that the service's `next` version does not keep.
     fn release_vips(&mut self, service: &Service, next: Option<&Arc<config::Service>>) {
-        let (name, owner) = (&service.spec.network, service::lease_owner(&service.spec.name));
+        let name = &service.spec.network;
+        let owner = service::lease_owner(&service.spec.name);
         let next = next.filter(|spec| spec.network == *name).zip(self.old.networks.get(name));
         for vip in BTreeSet::from_iter(service.vips.iter().copied()) {
             let kept_vips = self.leased_ips.entry(owner.clone()).or_default();

@@ -45,7 +45,8 @@ pub(super) fn add(request: &Request) -> Result<Value> {
 
 /// CNI DEL: removes the container's endpoint, if it still exists, and releases its addresses.
 pub(super) fn delete(request: &Request) -> Result<()> {
-    let (client, name) = (Attachments::connect(&request.api)?, request.endpoint_name()?);
+    let client = Attachments::connect(&request.api)?;
+    let name = request.endpoint_name()?;
     let release_ips = || ipam::run_plugin(request, "DEL").map(drop);
     if request.uses_dhcp() {
         // The DHCP release is sent through the container's device, so it must precede the device's removal.

@@ -262,7 +262,8 @@ fn add_static_routes(sandbox: &Sandbox, network: &Network, has_netavark_metrics:
 
 fn teardown(api: &Path, container: &Container) -> Result<Value> {
     let api = container.network.settings(api)?.api;
-    let (client, name) = (Attachments::connect(&api)?, container.endpoint_name());
+    let client = Attachments::connect(&api)?;
+    let name = container.endpoint_name();
     let host_ports = container.host_ports().unwrap_or_default();
     let netns = if host_ports.is_empty() { None } else { ports::netns_of(&client, &name)? };
     client.detach(&name)?;

@@ -152,7 +152,8 @@ impl Request {
             |error| Code::Decode.error(format!("invalid configuration on standard input: {error}"));
         let config: Config = serde_json::from_str(text).map_err(decode_error)?;
         if !CNI_VERSIONS.contains(&&*config.cni_version) {
-            let (version, supported) = (&config.cni_version, CNI_VERSIONS.join(", "));
+            let version = &config.cni_version;
+            let supported = CNI_VERSIONS.join(", ");
             let message = format!("unsupported cniVersion `{version}`; supported: {supported}");
             return Err(Code::IncompatibleVersion.error(message));
         }
@@ -180,7 +181,8 @@ impl Request {
     }
 
     pub(super) fn endpoint_name(&self) -> Result<String> {
-        let (container, device) = (self.env_var("CNI_CONTAINERID")?, self.env_var("CNI_IFNAME")?);
+        let container = self.env_var("CNI_CONTAINERID")?;
+        let device = self.env_var("CNI_IFNAME")?;
         Ok(attachments::endpoint_name(NAME_PREFIX, &container, &device))
     }
 

@@ -22,7 +22,8 @@ use super::tasks::ID_LEN as SWARM_ID_LEN;
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
 pub async fn container_names(socket: &Path) -> HashMap<String, String> {
-    let (engine, filters) = (Engine::new(socket), json!({}));
+    let engine = Engine::new(socket);
+    let filters = json!({});
     let containers = with_timeout(Duration::from_secs(3), engine.containers(&filters)).await;
     let mut names = HashMap::new();
     for container in containers.unwrap_or_default() {

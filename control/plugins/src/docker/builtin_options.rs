@@ -20,7 +20,8 @@ pub(super) fn translate_option<'o>(
     text: &'o str,
 ) -> Result<Option<(&'o str, &'o str)>, OptionError> {
     let accept_if = |is_supported: bool, reason| {
-        let (key, value) = (key.to_owned(), text.to_owned());
+        let key = key.to_owned();
+        let value = text.to_owned();
         if is_supported { Ok(None) } else { Err(OptionError::Unsupported { key, value, reason }) }
     };
     let isolated_option = ("isolated", "true");

@@ -110,7 +110,8 @@ impl Driver {
 
     /// Creates a network unless it exists. It is no error if another host creates it at the same time.
     async fn create_unless_present(&self, keys: &Keys) -> Result<()> {
-        let (api, name) = (self.api().await, Network::from_keys(keys.clone())?.name);
+        let api = self.api().await;
+        let name = Network::from_keys(keys.clone())?.name;
         if api.network(&name).await?.is_none()
             && let Err(error) = api.create_network(keys).await
             && api.network(&name).await?.is_none()

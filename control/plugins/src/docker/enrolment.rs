@@ -95,7 +95,8 @@ impl Credentials {
             let path = docker_root.join("swarm/certificates").join(name);
             fs::read_to_string(&path).map_err(|source| EnrolmentError::Read { path, source })
         };
-        let (roots, chain) = (read_file("swarm-root-ca.crt")?, read_file("swarm-node.crt")?);
+        let roots = read_file("swarm-root-ca.crt")?;
+        let chain = read_file("swarm-node.crt")?;
         let key = read_file("swarm-node.key")?;
         let is_locked = key.contains("ENCRYPTED");
         let unlock_key =

@@ -32,7 +32,8 @@ pub(super) struct HostServices {
 impl HostServices {
     pub(super) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
         let (applied, applied_since_resync) = Default::default();
-        let (state, last_resync) = (StateFile::open(state)?, Instant::now());
+        let state = StateFile::open(state)?;
+        let last_resync = Instant::now();
         Ok(Self { client: AsyncClient::at(api), state, applied, applied_since_resync, last_resync })
     }
 

@@ -91,7 +91,8 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<Departure, Error> {
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = match_nodes(members, swarm, nodes);
     let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
-    let (mut promotions, mut other_actions) = (Vec::new(), Vec::new());
+    let mut promotions = Vec::new();
+    let mut other_actions = Vec::new();
     let mut bound_members: Vec<_> = members.iter().filter(is_bound_already).collect();
     bound_members.sort_by_key(|member| member.alive);
     let enrolled: BTreeSet<_> = members.iter().filter_map(|member| member.node_in(swarm)).collect();

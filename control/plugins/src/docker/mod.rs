@@ -116,7 +116,8 @@ impl Plugin {
     /// Serves Docker until the future is dropped. It must run in a [`LocalSet`].
     pub async fn serve(self) {
         let Self { driver, socket } = self;
-        let (mut connections, mut cleanups) = (JoinSet::new(), JoinSet::new());
+        let mut connections = JoinSet::new();
+        let mut cleanups = JoinSet::new();
         cleanups.spawn_local(remove_leftovers(Rc::clone(&driver)));
         cleanups.spawn_local(watch_engine(Rc::clone(&driver)));
         let mut was_connected = false;

@@ -185,7 +185,8 @@ impl NodeSetup {
         let engine = &self.engine;
         let installed_plugin = find_plugin(engine).await?;
         if installed_plugin.is_none() {
-            let (api, state) = (self.api_socket.clone(), self.state_dir.clone());
+            let api = self.api_socket.clone();
+            let state = self.state_dir.clone();
             let archive =
                 tokio::task::spawn_blocking(move || managed::plugin_tar(&api, &state)).await;
             let archive =
@@ -280,7 +281,8 @@ impl NodeSetup {
     /// Writes the reason why this node failed to join the cluster to a file. The plug-in reads that file and rejects swarm tasks.
     fn record_enrolment_error(&self, error: Option<&SetupError>) {
         let path = self.state_dir.join(ENROLMENT_ERROR_FILE);
-        let (old_text, new_text) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
+        let old_text = fs::read_to_string(&path).ok();
+        let new_text = error.map(ToString::to_string);
         let result = match &new_text {
             _ if old_text == new_text => Ok(()),
             Some(text) => fs::write(&path, text),
@@ -294,7 +296,8 @@ impl NodeSetup {
     /// Updates the cluster's members and roles to match the swarm's nodes. Continues after errors, and returns the first one.
     async fn sync_members(&mut self, is_manager: bool) -> Result<(), SetupError> {
         let quorum_lost_polls = mem::take(&mut self.quorum_lost_polls);
-        let (engine, client) = (&self.engine, &self.client);
+        let engine = &self.engine;
+        let client = &self.client;
         let status = swarm_api::status(client).await?;
         if status.revision.is_none() {
             return Ok(());
@@ -415,7 +418,8 @@ impl NodeSetup {
         let addresses =
             addresses.map(|address| SocketAddr::new(address, enrolment::ENROLMENT_PORT));
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
-        let (engine, client) = (self.engine.clone(), self.client.clone());
+        let engine = self.engine.clone();
+        let client = self.client.clone();
         let server =
             EnrolmentServer { engine, client, docker_root: info.docker_root_dir, fingerprint };
         self.enrolment_task.spawn_local(Rc::new(server).serve(listener));

@@ -317,11 +317,13 @@ struct PortRequest {
 /// Converts Docker's port bindings into ports to publish. Bindings with a fixed host port are merged into ranges and
 /// come first, so that no dynamic binding takes their ports. `default` is the host address for bindings without one.
 fn port_requests(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<PortRequest>> {
-    let (mut mappings, mut flexible_ports) = (publish::Mappings::default(), Vec::new());
+    let mut mappings = publish::Mappings::default();
+    let mut flexible_ports = Vec::new();
     for binding in bindings {
         let protocol = protocol_of(binding)?;
         let address = publish::parse_host_ip(&binding.host_ip)?.or(default);
-        let (first, last) = (u32::from(binding.host_port), u32::from(binding.host_port_end));
+        let first = u32::from(binding.host_port);
+        let last = u32::from(binding.host_port_end);
         if first != 0 && last <= first {
             mappings.add(protocol, address, (binding.host_port, binding.port), 1);
             continue;

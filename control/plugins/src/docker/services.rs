@@ -97,7 +97,8 @@ impl Watcher {
     /// Creates a watcher for the Docker socket `engine` and the daemon at `api`, and loads the
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
-        let (engine, client) = (Engine::new(engine), AsyncClient::at(api));
+        let engine = Engine::new(engine);
+        let client = AsyncClient::at(api);
         Ok(Self {
             networks: SwarmNetworks::new(engine.clone(), client.clone()),
             engine,
@@ -115,7 +116,8 @@ impl Watcher {
         let tasks = tasks::report_tasks(self.engine.clone(), self.client.clone());
         let service_changed = Notify::new();
         let events = notify_of_service_events(self.engine.clone(), &service_changed);
-        let (engine, client) = (self.engine.clone(), self.client.clone());
+        let engine = self.engine.clone();
+        let client = self.client.clone();
         let describe =
             async move || super::aliases::Describer::new(&engine, &client, None).run().await;
         let descriptions =
@@ -260,7 +262,8 @@ impl Watcher {
         }
         self.last_submission = None;
         let result = swarm_api::submit_services(&self.client, swarm, revision, &services).await?;
-        let (failures, sent_at) = (result.errors, Instant::now());
+        let failures = result.errors;
+        let sent_at = Instant::now();
         self.last_submission =
             result.complete.then(|| Submission { services, failures: failures.clone(), sent_at });
         Ok(failures)

@@ -71,7 +71,8 @@ fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &
         return nxdomain(&question.name);
     }
     srv_targets.truncate(MAX_SRV_RECORDS);
-    let (mut answers, mut additionals) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut additionals = Vec::new();
     for server in srv_targets {
         let target_name = server.target.map(|name| fqdn(&name));
         // Strip the port and protocol labels.
@@ -105,7 +106,8 @@ fn address_record(name: Name, address: IpAddr) -> Record {
 
 /// The SOA record, whose MINIMUM field sets the negative caching TTL (RFC 2308, 4).
 fn soa_record(zone: Name) -> Record {
-    let (server, mailbox) = (fqdn("heddle"), fqdn("nobody.invalid"));
+    let server = fqdn("heddle");
+    let mailbox = fqdn("nobody.invalid");
     let soa = SOA::new(server, mailbox, 1, 3600, 600, 86_400, TTL);
     Record::from_rdata(zone, TTL, RData::SOA(soa))
 }

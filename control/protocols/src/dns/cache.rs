@@ -44,7 +44,8 @@ impl Key {
 
     /// Whether a response's question section matches this key.
     pub fn is(&self, question: &Query) -> bool {
-        let (name, kind) = (LowerName::new(&question.name), question.query_type);
+        let name = LowerName::new(&question.name);
+        let kind = question.query_type;
         (name, kind, question.query_class) == (self.name.clone(), self.record_type, self.class)
     }
 }

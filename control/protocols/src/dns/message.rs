@@ -148,7 +148,8 @@ impl Request {
     pub fn respond(&self, response: Response) -> Vec<u8> {
         let mut message = Message::response(self.metadata.id, OpCode::Query);
         let metadata = &mut message.metadata;
-        (metadata.authoritative, metadata.recursion_available) = (response.is_own, true);
+        metadata.authoritative = response.is_own;
+        metadata.recursion_available = true;
         (metadata.response_code, metadata.checking_disabled) =
             (response.code, self.metadata.checking_disabled);
         metadata.recursion_desired = self.metadata.recursion_desired;
@@ -176,8 +177,8 @@ impl Request {
             }
             record_ends.push(message.bytes.len());
         }
-        let (fitting_count, [answers, authorities, additionals]) =
-            (record_ends.len() - 1, sections.map(Vec::len));
+        let fitting_count = record_ends.len() - 1;
+        let [answers, authorities, additionals] = sections.map(Vec::len);
         let mut bytes = message.bytes;
         let mut rr_counts = if fitting_count == answers + authorities + additionals {
             [answers, authorities, additionals]

@@ -150,7 +150,8 @@ impl DnsServer {
         let waker: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
         let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&waker));
-        let (counters, thread_waker) = (Arc::<Counters>::default(), Arc::clone(&waker));
+        let counters = Arc::<Counters>::default();
+        let thread_waker = Arc::clone(&waker);
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
         let journal_file = journal::open_file(&store)?;

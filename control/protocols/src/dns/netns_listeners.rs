@@ -310,7 +310,8 @@ impl NetnsListeners {
             return None;
         }
         let netns = &wanted.paths[0];
-        let (path, has_engine) = (netns.clone(), wanted.has_engine);
+        let path = netns.clone();
+        let has_engine = wanted.has_engine;
         let open = || -> Result<_, OpenError> {
             let sockets =
                 helper.ask(move || NetnsSockets::open(&Netns::open(path)?, has_engine))??;

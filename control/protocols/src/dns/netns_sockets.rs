@@ -120,9 +120,11 @@ impl NetnsSockets {
 
     fn open_with_redirect(netns: &Netns) -> io::Result<Self> {
         let sockets = Self::bind(0)?;
-        let (family, protocol) = (AddressFamily::INET, Some(ipproto::RAW));
+        let family = AddressFamily::INET;
+        let protocol = Some(ipproto::RAW);
         let raw_fd = net::socket_with(family, SocketType::RAW, SOCKET_FLAGS, protocol)?;
-        let (udp, tcp) = (sockets.udp_socket.as_fd(), sockets.listener.as_fd());
+        let udp = sockets.udp_socket.as_fd();
+        let tcp = sockets.listener.as_fd();
         let redirect = Redirect::attach(netns, RESOLVER_ADDRESS, udp, tcp)?;
         Ok(Self { redirect: Some((redirect.into(), raw_fd)), ..sockets })
     }
@@ -141,8 +143,8 @@ impl NetnsSockets {
     }
 
     fn bind(port: u16) -> io::Result<Self> {
-        let (udp, tcp) =
-            (bind_socket(SocketType::DGRAM, port)?, bind_socket(SocketType::STREAM, port)?);
+        let udp = bind_socket(SocketType::DGRAM, port)?;
+        let tcp = bind_socket(SocketType::STREAM, port)?;
         // If this fails, the socket keeps the default buffer size and may drop bursts of queries.
         let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;

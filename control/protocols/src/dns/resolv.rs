@@ -78,7 +78,9 @@ impl ResolvConf {
     }
 
     pub(super) fn parse_with(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
-        let (mut servers, mut unusable, mut valid_count) = (Vec::new(), Vec::new(), 0);
+        let mut servers = Vec::new();
+        let mut unusable = Vec::new();
+        let mut valid_count = 0;
         // `str::lines` is not used, because glibc takes a carriage return as part of the address.
         for (number, line) in (1..).zip(text.split('\n')) {
             let Some(server) = parse_line(line, &index_of) else { continue };
@@ -134,7 +136,8 @@ impl SystemResolvers {
                 tracing::warn!("ignoring a name server in {}: {line}", ResolvConf::PATH);
             }
         }
-        (self.upstreams, self.logged_lines) = (servers.into(), unusable);
+        self.upstreams = servers.into();
+        self.logged_lines = unusable;
     }
 }
 

@@ -65,7 +65,8 @@ impl DnsConnection {
     /// Sends queued output, and reads from the stream. Returns the complete messages, and whether more input may be pending.
     pub(super) fn read(&mut self) -> io::Result<(Vec<Vec<u8>>, bool)> {
         self.flush()?;
-        let (mut chunk, mut messages) = ([0; READ_CHUNK_BYTES], Vec::new());
+        let mut chunk = [0; READ_CHUNK_BYTES];
+        let mut messages = Vec::new();
         for _ in 0..MAX_READS_PER_POLL {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {

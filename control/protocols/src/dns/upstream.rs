@@ -125,7 +125,8 @@ pub(super) fn wildcard_address(server: SocketAddr) -> SocketAddr {
 
 /// Reads the waiting datagrams. An ICMP port unreachable gives an error.
 fn receive_datagrams(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
-    let (mut bytes, mut messages) = ([0; 4096], Vec::new());
+    let mut bytes = [0; 4096];
+    let mut messages = Vec::new();
     // Limit the reads, so that a flood cannot stall the thread; an upstream sends only one response.
     for _ in 0..16 {
         match socket.recv(&mut bytes) {

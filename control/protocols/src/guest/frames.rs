@@ -60,7 +60,8 @@ impl<'a> IpPacket<'a> {
 
     /// The hop limit is 255, which neighbour discovery requires.
     fn frame(&self, from: MacAddr, to: MacAddr) -> Vec<u8> {
-        let (source, destination) = (self.source.into(), self.destination.into());
+        let source = self.source.into();
+        let destination = self.destination.into();
         let ip = IpRepr::new(source, destination, self.protocol, self.payload.len(), u8::MAX);
         let mut packet = vec![0; ip.header_len()];
         packet.extend(self.payload);
@@ -82,7 +83,8 @@ impl<'a> Datagram<'a> {
     }
 
     pub(super) fn frame(&self, from: MacAddr, to: MacAddr) -> Vec<u8> {
-        let (source, destination) = (self.source.ip(), self.destination.ip());
+        let source = self.source.ip();
+        let destination = self.destination.ip();
         let udp = UdpRepr { src_port: self.source.port(), dst_port: self.destination.port() };
         let mut bytes = vec![0; udp.header_len() + self.payload.len()];
         udp.emit(
@@ -105,7 +107,8 @@ pub(super) fn icmpv6_frame(
     message: &mut [u8],
 ) -> Vec<u8> {
     Icmpv6Packet::new_unchecked(&mut *message).fill_checksum(&source, &group);
-    let (source, destination) = (source.into(), group.into());
+    let source = source.into();
+    let destination = group.into();
     let packet = IpPacket { source, destination, protocol: IpProtocol::Icmpv6, payload: message };
     packet.frame(from, dataplane::wire::ipv6::multicast_mac(group))
 }

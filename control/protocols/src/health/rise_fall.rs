@@ -53,7 +53,8 @@ impl RiseFall {
         }
         self.contrary_results += 1;
         if self.contrary_results >= if has_passed { self.rise } else { self.fall } {
-            (self.is_up, self.contrary_results) = (has_passed, 0);
+            self.is_up = has_passed;
+            self.contrary_results = 0;
         }
     }
 }

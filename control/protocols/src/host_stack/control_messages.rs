@@ -104,7 +104,8 @@ impl ControlEventSenders {
             return self.receive_for_port(punted);
         }
         let Punted { from, packet } = punted;
-        let (host, from) = (packet.in_port, *from);
+        let host = packet.in_port;
+        let from = *from;
         if let Some(greeting) = Greeting::of(packet.data()) {
             return self.probes.send(ProbeEvent { host, from, greeting, came: Instant::now() });
         }

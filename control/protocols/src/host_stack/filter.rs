@@ -27,7 +27,8 @@ impl FrameInfo<'_> {
     /// The source and the destination of an unfragmented TCP or UDP packet.
     pub(super) fn socket_addresses(&self) -> Option<[SocketAddr; 2]> {
         let has_ports = matches!(self.class, Class::Tcp | Class::Udp | Class::DnsQuery);
-        let ([source, destination], &[a, b, c, d]) = (self.addresses?, self.payload.first_chunk()?);
+        let [source, destination] = self.addresses?;
+        let &[a, b, c, d] = self.payload.first_chunk()?;
         let to_socket_addr = |address, port| SocketAddr::new(address, u16::from_be_bytes(port));
         has_ports.then(|| [to_socket_addr(source, [a, b]), to_socket_addr(destination, [c, d])])
     }

@@ -200,7 +200,8 @@ impl Host {
             probes: probe_sender,
             guests: guest_sender,
         };
-        (output.dns_channel, output.event_senders) = (dns_channel, Some(senders));
+        output.dns_channel = dns_channel;
+        output.event_senders = Some(senders);
         let mut stack = Stack::new(output, punt_rings, receiver);
         let thread_waker = Arc::clone(&waker);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {

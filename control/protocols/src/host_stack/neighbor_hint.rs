@@ -21,7 +21,8 @@ pub(super) fn neighbor_hint(
     sender: (MacAddr, IpAddr),
     gateway: (MacAddr, IpAddr),
 ) -> Option<Vec<u8>> {
-    let (source, destination) = (sender.0, gateway.0);
+    let source = sender.0;
+    let destination = gateway.0;
     let (ethertype, packet) = match (sender.1, gateway.1) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             let reply = arp::Packet::request(destination, to, from).reply(source);
@@ -35,10 +36,12 @@ pub(super) fn neighbor_hint(
 }
 
 fn neighbor_advert(mac: MacAddr, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
-    let (flags, lladdr) = (NdiscNeighborFlags::OVERRIDE, Some(EthernetAddress(mac.0).into()));
+    let flags = NdiscNeighborFlags::OVERRIDE;
+    let lladdr = Some(EthernetAddress(mac.0).into());
     let icmp = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert { flags, target_addr: from, lladdr });
     let ip = IpRepr::new(from.into(), to.into(), IpProtocol::Icmpv6, icmp.buffer_len(), 255);
-    let (mut packet, checksums) = (vec![0; ip.buffer_len()], ChecksumCapabilities::default());
+    let mut packet = vec![0; ip.buffer_len()];
+    let checksums = ChecksumCapabilities::default();
     ip.emit(&mut packet[..], &checksums);
     let mut message = Icmpv6Packet::new_unchecked(&mut packet[ip.header_len()..]);
     icmp.emit(&from, &to, &mut message, &checksums);

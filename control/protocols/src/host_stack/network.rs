@@ -69,7 +69,9 @@ impl Network {
     ) -> Self {
         let link_local = Ipv6Net::new_assert(ipv6::link_local(config.mac), 64);
         config.addresses.push(IpNet::V6(link_local));
-        let (quotas, probes, streams) = (Quotas::new(), Probes::default(), Streams::default());
+        let quotas = Quotas::new();
+        let probes = Probes::default();
+        let streams = Streams::default();
         Self { port, unique_id, config, counters, quotas, ip_stack: None, probes, streams }
     }
 
@@ -133,7 +135,8 @@ impl Network {
             return Ok(());
         }
         let hint = self.neighbor_hint(info);
-        let (time, now) = (now, to_smoltcp_time(now));
+        let time = now;
+        let now = to_smoltcp_time(now);
         let mut phy = output.phy(self.port, &self.config, &self.counters);
         let ip_stack =
             self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, now));
@@ -178,7 +181,8 @@ impl Network {
     }
 
     fn neighbor_hint(&self, info: FrameInfo<'_>) -> Option<Vec<u8>> {
-        let ([source, _], mut gateways) = (info.addresses?, self.config.addresses.iter());
+        let [source, _] = info.addresses?;
+        let mut gateways = self.config.addresses.iter();
         gateways
             .find_map(|net| neighbor_hint((info.src_mac, source), (self.config.mac, net.addr())))
     }

@@ -31,8 +31,12 @@ pub(super) struct StackOutput {
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
-        let (scratch, dns_channel, event_senders) = (vec![0; SCRATCH_LEN], None, None);
-        let (has_sent, last_unique_id, has_random_seeds) = (false, 0, false);
+        let scratch = vec![0; SCRATCH_LEN];
+        let dns_channel = None;
+        let event_senders = None;
+        let has_sent = false;
+        let last_unique_id = 0;
+        let has_random_seeds = false;
         Self {
             pool,
             ring,
@@ -162,7 +166,9 @@ impl RxToken for ReceivedFrame<'_> {
 
 impl TxToken for &mut Phy<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
-        let (port, counters, output) = (self.port, self.counters, &mut *self.output);
+        let port = self.port;
+        let counters = self.counters;
+        let output = &mut *self.output;
         let mut packet = match Packet::with_room(&mut output.pool, port, len) {
             Ok(packet) => packet,
             Err(reason) => {

@@ -32,7 +32,12 @@ pub(super) struct Quotas {
 impl Quotas {
     /// Creates the limiters. The rates are in packets per second, and each burst size is a tenth of the rate.
     pub(super) fn new() -> Self {
-        let (neighbor, fragment, icmp, tcp, udp, other) = (500, 2000, 500, 2000, 1000, 50);
+        let neighbor = 500;
+        let fragment = 2000;
+        let icmp = 500;
+        let tcp = 2000;
+        let udp = 1000;
+        let other = 50;
         // In the order of `Class`.
         let rates = [neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other];
         Self { classes: rates.map(RateLimiter::new), senders: BTreeMap::new() }

@@ -94,7 +94,8 @@ impl NextHopResolver {
         let Some((_, source_mac)) = self.link else {
             return Err(NextHopError::NoDevice(self.device.clone()));
         };
-        let (mut hops, mut first_error) = (Vec::new(), None);
+        let mut hops = Vec::new();
+        let mut first_error = None;
         for address in peer.next_hops.as_ref().map_err(Clone::clone)? {
             let resolution = self.gateways.get(address).map(|gateway| &gateway.resolution);
             let reason = match resolution.unwrap_or(&Ok(Resolution::Pending)) {

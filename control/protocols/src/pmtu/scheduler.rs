@@ -51,7 +51,8 @@ struct Path {
 impl PathScheduler {
     pub(super) fn new(options: Options, echo_id: u16, now: Instant) -> Self {
         let (paths, peers_by_address, deadlines, changed_peers, ignored_icmp) = Default::default();
-        let (next_first_probe, created_at) = (now, now);
+        let next_first_probe = now;
+        let created_at = now;
         Self {
             options,
             echo_id,
@@ -139,8 +140,9 @@ impl PathScheduler {
     ) -> Option<(PortId, IpAddr, Vec<icmp::Probe>)> {
         let peer = self.deadlines.pop_expired(now)?;
         let &Path { address, is_idle, .. } = self.paths.get(&peer)?;
-        let (interval, identifier, origin) =
-            (self.confirm_interval(is_idle), self.echo_id, self.created_at);
+        let interval = self.confirm_interval(is_idle);
+        let identifier = self.echo_id;
+        let origin = self.created_at;
         let probes = self.with_search(peer, |search| {
             search.confirm_every(interval);
             let probes = search.poll(now, random);

@@ -247,7 +247,8 @@ impl Search {
             return;
         }
         self.limits.most = device_mtu;
-        (self.failing_size, self.rechecked_size) = (device_mtu.saturating_add(1), 0);
+        self.failing_size = device_mtu.saturating_add(1);
+        self.rechecked_size = 0;
         // Until the peer has answered, the device's MTU is the best estimate.
         let is_unmeasured = matches!(self.state, State::Base | State::Unanswered);
         self.mtu =
@@ -300,7 +301,8 @@ impl Search {
             self.add_smaller_sizes();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
-        (trial.rounds_sent, trial.sent_at) = (trial.rounds_sent + 1, now);
+        trial.rounds_sent = trial.rounds_sent + 1;
+        trial.sent_at = now;
         let needs_probe =
             |size: &u16| trial.largest_answered < *size && *size < trial.smallest_failed;
         let sizes: Vec<u16> = trial.sizes.iter().copied().filter(needs_probe).collect();
@@ -370,7 +372,8 @@ impl Search {
         let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.largest_answered);
         let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_failed);
         if new_bound < self.failing_size {
-            (self.failing_size, self.is_bound_unverified) = (new_bound, false);
+            self.failing_size = new_bound;
+            self.is_bound_unverified = false;
         }
         self.mtu = trial.largest_answered;
         self.continue_search(now, random);
@@ -401,7 +404,8 @@ impl Search {
     }
 
     fn abandon_search(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
-        (self.state, self.is_bound_unverified) = (state, false);
+        self.state = state;
+        self.is_bound_unverified = false;
         if state == State::Error {
             self.mtu = self.base_mtu();
             self.failing_size = self.limits.most.saturating_add(1);
@@ -440,8 +444,9 @@ impl Search {
 
     /// Lowers the reported MTU at once, and starts a confirmation.
     fn lower_mtu(&mut self, mtu: u16, has_unverified_ptb: bool, now: Instant) {
-        (self.mtu, self.failing_size, self.is_bound_unverified) =
-            (mtu, mtu + 1, has_unverified_ptb);
+        self.mtu = mtu;
+        self.failing_size = mtu + 1;
+        self.is_bound_unverified = has_unverified_ptb;
         self.next_raise_probe = now + self.timing.raise;
         self.rechecked_size = if has_unverified_ptb { 0 } else { self.failing_size };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
@@ -449,8 +454,9 @@ impl Search {
 
     /// Probes the exact link MTU that an ICMP error reported for a probe. `mtu` is at least the currently reported MTU.
     fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
-        (self.failing_size, self.rechecked_size, self.is_bound_unverified) =
-            (mtu + 1, mtu + 1, false);
+        self.failing_size = mtu + 1;
+        self.rechecked_size = mtu + 1;
+        self.is_bound_unverified = false;
         self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }
 }

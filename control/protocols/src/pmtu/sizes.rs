@@ -13,7 +13,8 @@ const SIZES_PER_TRIAL: usize = 8;
 /// The sizes to probe between `low`, which is known to pass, and `high`, which is known to fail, in ascending order. They include `low + 1`
 /// and `high - 1`; the list is empty if no size lies in between.
 pub(super) fn sizes_between(low: u16, high: u16) -> Vec<u16> {
-    let (first, last) = (low.saturating_add(1), high.saturating_sub(1));
+    let first = low.saturating_add(1);
+    let last = high.saturating_sub(1);
     if first > last {
         return Vec::new();
     }

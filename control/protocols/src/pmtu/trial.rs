@@ -32,7 +32,9 @@ pub(super) enum Purpose {
 
 impl Trial {
     pub(super) fn new(purpose: Purpose, sizes: Vec<u16>, now: Instant) -> Self {
-        let (rounds_sent, largest_answered, smallest_failed) = (0, 0, u16::MAX);
+        let rounds_sent = 0;
+        let largest_answered = 0;
+        let smallest_failed = u16::MAX;
         Self { purpose, sizes, rounds_sent, sent_at: now, largest_answered, smallest_failed }
     }
 

@@ -74,7 +74,8 @@ impl Port {
     pub(super) fn reset(&mut self, open_count: Option<u32>, now: Duration) {
         self.open_count = open_count;
         self.startup_phase = open_count.map_or(Phase::Closed, |_| Phase::Querying(0, now));
-        (self.router_expiry, self.overflow_expiry) = (None, None);
+        self.router_expiry = None;
+        self.overflow_expiry = None;
         // Schedule an unsolicited report if the port leads to a peer.
         self.report_due = open_count.filter(|_| self.kind == PortKind::Peer).map(|_| now);
     }

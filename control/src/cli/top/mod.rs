@@ -58,12 +58,15 @@ async fn run_ui(
     arguments: &Top,
     terminal: &mut DefaultTerminal,
 ) -> Result<(), Failure> {
-    let (mut state, mut keys) = (State::new(arguments.view), spawn_key_reader());
+    let mut state = State::new(arguments.view);
+    let mut keys = spawn_key_reader();
     let mut signals = Signals::listen()?;
     let (view_sender, current_view) = watch::channel(arguments.view);
-    let ((sample_sender, mut samples), (_, mut packets)) = (channel(1), channel(1));
+    let (sample_sender, mut samples) = channel(1);
+    let (_, mut packets) = channel(1);
     // Each `JoinSet` holds one task, which is aborted when the set is dropped.
-    let (mut poller, mut tracer) = (JoinSet::new(), JoinSet::new());
+    let mut poller = JoinSet::new();
+    let mut tracer = JoinSet::new();
     let interval = arguments.interval.duration();
     poller.spawn(poll_view(client.clone(), current_view, sample_sender, interval));
     let mut redraw_timer = tokio::time::interval(TRACE_REDRAW_INTERVAL);
@@ -124,7 +127,8 @@ async fn poll_view(
 ) {
     let mut last_view = None;
     loop {
-        let (view, now) = (*current_view.borrow_and_update(), Instant::now());
+        let view = *current_view.borrow_and_update();
+        let now = Instant::now();
         let body = client.call(Method::GET, &view.path(), None).await;
         if sender.send((view, now, body)).await.is_err() {
             return;

@@ -121,7 +121,8 @@ impl State {
 
     fn run_key_command(&mut self, key: KeyCode) -> KeyAction {
         self.error = None;
-        let (index, count) = (self.view as usize, View::value_variants().len());
+        let index = self.view as usize;
+        let count = View::value_variants().len();
         let (column, is_reversed) = self.sorting();
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
@@ -154,7 +155,9 @@ impl State {
     }
 
     fn select_view(&mut self, index: usize) -> KeyAction {
-        (self.view, self.samples, self.selected_row) = (View::value_variants()[index], None, 0);
+        self.view = View::value_variants()[index];
+        self.samples = None;
+        self.selected_row = 0;
         KeyAction::ChangeView
     }
 

@@ -167,7 +167,8 @@ fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
             Cell::text(state),
         ];
         let device = port.device.as_deref().unwrap_or(&port.kind);
-        let (mac, addresses) = (&port.mac, port.addresses.join(" "));
+        let mac = &port.mac;
+        let addresses = port.addresses.join(" ");
         let reason = port.reason.as_deref().unwrap_or_default();
         Row { cells, detail: format!("{device} {mac} {addresses} {reason}") }
     });
@@ -195,7 +196,8 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
     let tsc_hz = count_to_f64(dataplane::cpu::tsc_frequency());
     let rows = samples.pair_objects(|view| &*view.workers, |worker| worker.worker).map(|pair| {
         let worker = pair.latest;
-        let (packets, batches) = (pair.rate(|w| w.packets), pair.rate(|w| w.batches));
+        let packets = pair.rate(|w| w.packets);
+        let batches = pair.rate(|w| w.batches);
         let sleep_s = pair.previous.map(|old| worker.asleep_seconds - old.asleep_seconds);
         let load =
             sleep_s.map_or(0.0, |sleep_s| (1.0 - sleep_s / pair.elapsed_secs).clamp(0.0, 1.0));
@@ -231,7 +233,9 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
             Cell::abbreviated(pair.rate(|peer| peer.tx_bytes) * 8.0),
             round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), count_to_f64(us))),
         ];
-        let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
+        let networks = peer.networks.join(" ");
+        let endpoints = peer.endpoints;
+        let mtu = peer.mtu;
         let reason = peer.reason.as_deref().unwrap_or_default();
         Row { cells, detail: format!("{endpoints} endpoints in {networks}, mtu {mtu} {reason}") }
     });
@@ -246,7 +250,8 @@ fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
         let mut cells = Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
         cells.push(Cell::abbreviated(pair.rate(|sa| sa.packets)));
         cells.push(Cell::abbreviated(pair.rate(|sa| sa.bytes) * 8.0));
-        let (packets, number) = (sa.packets, sa.sequence_number);
+        let packets = sa.packets;
+        let number = sa.sequence_number;
         Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
     });
     let headings = &["peer", "direction", "spi", "cipher", "pps", "bps"];
@@ -268,7 +273,8 @@ fn services_table(view: &services::View) -> ViewTable {
             ];
             let target = backend.address.map(|target| service.with_range(target));
             let target = target.as_deref().unwrap_or("unresolved");
-            let (network, protocol) = (&service.network, &service.protocol);
+            let network = &service.network;
+            let protocol = &service.protocol;
             Row { cells, detail: format!("{protocol} in {network}, backend address {target}") }
         })
     });
@@ -277,7 +283,8 @@ fn services_table(view: &services::View) -> ViewTable {
 }
 
 fn connections_table(view: connections::View) -> ViewTable {
-    let (total, capacity) = (view.connections.len() + view.omitted, view.capacity);
+    let total = view.connections.len() + view.omitted;
+    let capacity = view.capacity;
     let rows = view.connections.into_iter().map(|connection| {
         let connections::Connection { protocol, client, service, backend, state, .. } = &connection;
         let cells: [&dyn Display; 5] = [protocol, client, service, backend, state];
@@ -301,9 +308,11 @@ impl Cell {
     /// A cell with a number abbreviated by an SI prefix: 12, 345k, 1.2M.
     fn abbreviated(number: f64) -> Self {
         let units = ["", "k", "M", "G", "T"];
-        let (mut value, mut unit) = (number, 0);
+        let mut value = number;
+        let mut unit = 0;
         while value >= 999.5 && unit + 1 < units.len() {
-            (value, unit) = (value / 1000.0, unit + 1);
+            value = value / 1000.0;
+            unit = unit + 1;
         }
         let decimals = usize::from(value < 9.95 && value > 0.0 && (unit > 0 || value < 0.95));
         Self::new(format!("{value:.decimals$}{}", units[unit]), number)

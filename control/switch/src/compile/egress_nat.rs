@@ -47,7 +47,8 @@ fn direct_egress(model: &Model, paths: &PeerPaths) -> Option<DirectEgress> {
 }
 
 fn kernel_egress(model: &Model) -> Option<KernelEgress> {
-    let (network, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
+    let network = model.networks.get(OUTSIDE)?;
+    let port = model.endpoints.get(OUTSIDE)?;
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     Some(KernelEgress {
         segment: network.id,

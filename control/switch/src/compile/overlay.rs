@@ -41,7 +41,9 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
 
 /// This host's tunnel endpoint (VTEP). The pipeline computes no UDP checksum if kernel sockets send the packets.
 fn local_vtep(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
-    let (id, address, port) = (underlay.id, underlay.address, underlay.spec.vxlan_port);
+    let id = underlay.id;
+    let address = underlay.address;
+    let port = underlay.spec.vxlan_port;
     let checksum = underlay.udp_checksum && !paths.are_of_sockets();
     Arc::new(tunnels::Underlay { id, address, port, checksum })
 }
@@ -51,22 +53,32 @@ pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, pe
     let Some(underlay) = &model.underlay else { return };
     let Some(row) = peer_row(model, paths, underlay, peer) else { return };
     set_port(tables, peer.id, row);
-    peer.spec.addresses().for_each(|address| tables.peers.insert(address.into(), peer.id));
-    alias_addresses(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
-    paths.inbound(peer.id).for_each(|sa| tables.inbound.insert(Arc::clone(sa)));
+    for address in peer.spec.addresses() {
+        tables.peers.insert(address.into(), peer.id);
+    }
+    for alias in alias_addresses(peer) {
+        tables.aliases.insert(alias, peer.id);
+    }
+    for sa in paths.inbound(peer.id) {
+        tables.inbound.insert(Arc::clone(sa));
+    }
 }
 
 pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
     let is_stale =
         |sa: &&Arc<Inbound>| !paths.inbound(sa.peer).any(|current| Arc::ptr_eq(current, sa));
     let stale_spis: Vec<_> = tables.inbound.iter().filter(is_stale).map(|old| old.spi).collect();
-    stale_spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
+    for spi in stale_spis {
+        tables.inbound.remove(spi);
+    }
 }
 
 /// Builds a peer's row in the port table. `None` if the underlay's MTU is too small for any inner packet, so that no overlay exists.
 fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
     let tunnel_network = |network: &Arc<Network>| {
-        let (segment, vni, sealed) = (network.id, network.vni?, network.spec.is_encrypted());
+        let segment = network.id;
+        let vni = network.vni?;
+        let sealed = network.spec.is_encrypted();
         Some(tunnels::Network { segment, vni, sealed })
     };
     // Every peer joins a network that has published ports, because external clients can reach those ports through any peer.
@@ -76,7 +88,8 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     networks.sort_unstable();
     let outer_headers = |macs| {
-        let (source, destination) = (underlay.address, peer.spec.address);
+        let source = underlay.address;
+        let destination = peer.spec.address;
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(outer_headers).collect();
@@ -128,7 +141,9 @@ fn inner_mtu(underlay: &Underlay, path_mtu: Option<u16>, is_encrypted: bool) -> 
 
 pub(super) fn remove_peer(tables: &mut Tables, paths: &PeerPaths, peer: &Peer) {
     set_port(tables, peer.id, Port::default());
-    paths.inbound(peer.id).for_each(|sa| _ = tables.inbound.remove(sa.spi));
+    for sa in paths.inbound(peer.id) {
+        tables.inbound.remove(sa.spi);
+    }
     remove_addresses(tables, peer);
 }
 
@@ -195,7 +210,9 @@ pub(super) fn remove_mac_entries(
 }
 
 pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
-    neighbor_keys(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
+    for neighbor in neighbor_keys(owner, addresses) {
+        tables.neighbors.insert(neighbor, owner.1);
+    }
 }
 
 /// The neighbour table keys of an endpoint: its addresses and its link-local address. A trunk has none, as it has no single segment.

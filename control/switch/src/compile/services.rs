@@ -38,7 +38,8 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     };
     let changed_services = || changes.iter().flat_map(services_of_change);
     let backend_services = changes.iter().flat_map(|change| model.backed_by(change));
-    let (mut affected_networks, mut changed_names) = (BTreeSet::new(), BTreeSet::new());
+    let mut affected_networks = BTreeSet::new();
+    let mut changed_names = BTreeSet::new();
     let sharers = changed_services().flat_map(|service| udp_sharers(model, service));
     for service in changed_services().chain(backend_services).chain(sharers) {
         affected_networks.insert(&*service.spec.network);
@@ -198,7 +199,8 @@ pub(super) fn put_services<'m>(
     }
     let vips = all_services().flat_map(|service| service.vips.iter().copied());
     add_vips_to_gateway(tables, network, vips);
-    let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
+    let had_services = old_table.is_some();
+    let old_table = old_table.unwrap_or_default();
     // Remember each service's compiled ports, so that they can share Maglev lookup tables.
     let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let next_version = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
@@ -249,7 +251,8 @@ pub(super) fn put_services<'m>(
         let is_retained = next_version(service).is_none_or(|next| {
             still_publishes(next, port) || tracks_remaining_port(service, next, port)
         });
-        let (compile, old_table) = (&compile, &old_table);
+        let compile = &compile;
+        let old_table = &old_table;
         base_frontends(port).map(move |frontend| {
             let old_service = old_table.published(frontend);
             let scope = (frontend.is_v4, frontend.port, is_local);

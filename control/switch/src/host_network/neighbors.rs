@@ -20,7 +20,8 @@ impl HostNetwork {
                 self.host.set_neighbor(&device, address, mac);
             }
         };
-        let (mut removals, mut additions) = (Vec::new(), Vec::new());
+        let mut removals = Vec::new();
+        let mut additions = Vec::new();
         for change in changes {
             let (old_entries, new_entries) = match change {
                 Change::EndpointAdded(new) => (Vec::new(), endpoint_entries(next, new)),
@@ -56,7 +57,9 @@ impl HostNetwork {
             set_entry(old, (network, address, None));
         }
         additions.retain(|(.., mac)| mac.is_some());
-        additions.into_iter().for_each(|entry| set_entry(next, entry));
+        for entry in additions {
+            set_entry(next, entry);
+        }
     }
 }
 

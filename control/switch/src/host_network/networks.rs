@@ -20,7 +20,8 @@ pub(super) fn devices(
     is_served: impl Fn(&model::Endpoint) -> bool,
 ) -> Vec<NetworkDevice> {
     let device_of = |network: &Network| {
-        let (spec, name) = (&network.spec, &*network.spec.name);
+        let spec = &network.spec;
+        let name = &*network.spec.name;
         model.host_port(name).filter(|port| is_served(port))?;
         let routing = model.routing(name).clone();
         let mut device =
@@ -62,7 +63,8 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
             }
             let placeholder = |is_v4| dnat_target(model, address_slot(published), is_v4);
             let targets = ip_versions.clone().filter_map(placeholder).collect();
-            let (protocol, address) = (listener.protocol, published.address);
+            let protocol = listener.protocol;
+            let address = published.address;
             let mut forward =
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
             for placeholder in std::mem::take(&mut forward.sockets) {

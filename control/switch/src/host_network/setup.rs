@@ -16,7 +16,8 @@ pub(super) fn from_model(
     routes: HostRoutes<'_>,
     forwards: Vec<Forward>,
 ) -> Option<HostSetup> {
-    let (link, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
+    let link = model.networks.get(OUTSIDE)?;
+    let port = model.endpoints.get(OUTSIDE)?;
     let Device::Tap { name, .. } = &port.spec.device else { return None };
     let to_subnet = |(prefix, network): (&IpNet, &String)| {
         let network = &model.networks.get(network)?.spec;

@@ -92,7 +92,9 @@ impl Namespace {
         self.attached.retain(|index| events.is_none_or(|events| !events.concern(*index)));
         let exposures = match path.map_or_else(Netns::current, Netns::open) {
             Err(error) if error.is_gone() => {
-                self.recorded.iter().for_each(|index| filter.remove_record(path, *index));
+                for index in &self.recorded {
+                    filter.remove_record(path, *index);
+                }
                 self.recorded.clear();
                 self.attached.clear();
                 Ok(BTreeMap::new())

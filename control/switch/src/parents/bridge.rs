@@ -125,7 +125,8 @@ pub(crate) fn bridge_name_conflicts(
         let old_bridge = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
         let device = network.bridge().filter(|name| old_bridge != Some(name))?;
         let link = Netlink::open().and_then(|mut netlink| netlink.link(device)).ok()??;
-        let (network, device) = (network.name.clone(), device.to_owned());
+        let network = network.name.clone();
+        let device = device.to_owned();
         (link.alias != Some(bridge_alias(instance)))
             .then_some(PlanError::BridgeTaken { network, device })
     };

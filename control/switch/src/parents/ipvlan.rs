@@ -37,7 +37,8 @@ fn desired_filters(model: &Model) -> Result<BTreeMap<String, Translation>, netli
             && let Some(Link { index, mac, .. }) = Netlink::open()?.link(&uplink.device)?
         {
             let (link, parent_stations) = desired.entry(uplink.device.clone()).or_default();
-            (link.index, link.mac) = (index, mac);
+            link.index = index;
+            link.mac = mac;
             parent_stations.extend(mac_bindings(model, network, uplink.trunk.tagging(network.id)));
         }
     }

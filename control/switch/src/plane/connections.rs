@@ -208,7 +208,9 @@ impl Connections {
             // Retire the previous process's service flows first, or its tc programs would keep writing to the table while it is copied.
             datapath.programs.inspect(|programs| programs.table().retire_service_flows());
             if let Some(outage) = datapath.outage() {
-                self.tables.pinned_sources().for_each(|table| outage.refresh(table));
+                for table in self.tables.pinned_sources() {
+                    outage.refresh(table);
+                }
             }
             self.adoption_deadline =
                 Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));

@@ -415,7 +415,9 @@ impl Table {
         }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, self.current.seed());
-        self.name_hashes.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
+        for (number, owner) in &self.name_hashes {
+            table.set_owner(*number, *owner);
+        }
         self.current = Arc::new(table);
         self.stage = Stage::Unpinned(path);
         Ok(())

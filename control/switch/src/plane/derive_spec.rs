@@ -41,7 +41,8 @@ pub fn device_location(
     endpoint: &Endpoint,
 ) -> Option<DeviceLocation> {
     let Some(guest) = model.guest(&endpoint.spec.name) else { return site(instance, endpoint) };
-    let (name, alias) = (guest.spec.tap().to_owned(), device_alias(instance, endpoint));
+    let name = guest.spec.tap().to_owned();
+    let alias = device_alias(instance, endpoint);
     Some(DeviceLocation { netns: HOST_NETNS.into(), name, alias })
 }
 
@@ -83,8 +84,9 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             io: *io,
         }),
         config::Device::Existing { netns, name, io } => {
-            let (netns, name, mtu) =
-                (netns.as_ref().map(netns_path), name.clone(), network.spec.mtu);
+            let netns = netns.as_ref().map(netns_path);
+            let name = name.clone();
+            let mtu = network.spec.mtu;
             PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu })
         }
         config::Device::Handover { name, netns, io } => {
@@ -99,7 +101,8 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
 }
 
 pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
-    let (name, macs) = (uplink.device.clone(), parent_macs(&uplink.device, model));
+    let name = uplink.device.clone();
+    let macs = parent_macs(&uplink.device, model);
     let uses_parent = |network: &&Arc<Network>| {
         network.spec.parent.as_ref().is_some_and(|parent| parent.device == name)
     };
@@ -124,8 +127,9 @@ pub(super) fn underlay_spec(
 ) -> PortSpec {
     let overlays = || model.networks.values().filter(|network| network.vni.is_some());
     let vnis = overlays().filter_map(|network| network.vni).collect();
-    let (address, other_address, port) =
-        (underlay.address, underlay.other, underlay.spec.vxlan_port);
+    let address = underlay.address;
+    let other_address = underlay.other;
+    let port = underlay.spec.vxlan_port;
     let has_esp = overlays().any(|network| network.spec.is_encrypted());
     let inner_mtu = |mtu| overlay_mtu(mtu, address.is_ipv6(), false);
     let mtu = overlays().map(|network| network.spec.mtu).max();

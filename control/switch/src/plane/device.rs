@@ -60,7 +60,8 @@ impl DeviceConfig {
     }
 
     pub(super) fn location_in(&self, netns: &Path) -> DeviceLocation {
-        let (name, alias) = (self.name.clone(), self.alias.clone());
+        let name = self.name.clone();
+        let alias = self.alias.clone();
         DeviceLocation { netns: netns.to_owned(), name, alias }
     }
 }
@@ -107,7 +108,8 @@ pub(super) fn reconfigure(netns: &Netns, config: &DeviceConfig) -> Result<(), De
 /// Waits until the device is operationally up (`IFF_RUNNING`). Until then the kernel drops the container's packets, and a lost ARP request
 /// is repeated only after a second.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
-    let (mut netlink, deadline) = (open_netlink(netns)?, Instant::now() + CARRIER_TIMEOUT);
+    let mut netlink = open_netlink(netns)?;
+    let deadline = Instant::now() + CARRIER_TIMEOUT;
     let is_pending = |link: Link| link.up && !link.running;
     while is_pending(find_link(&mut netlink, name)?) && Instant::now() < deadline {
         std::thread::sleep(CARRIER_TIMEOUT / 100);

@@ -46,7 +46,8 @@ fn add_to_kernel(
     connections: &[Connection],
     now: Tick,
 ) -> Result<(), netlink::Error> {
-    let (mut conntrack, mut result) = (Conntrack::open()?, Ok(()));
+    let mut conntrack = Conntrack::open()?;
+    let mut result = Ok(());
     for entry in connections {
         let Some(source) = source_for_kernel(tables, table, entry, now) else { continue };
         let tuple = [source, entry.client].map(SocketAddr::from);

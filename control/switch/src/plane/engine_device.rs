@@ -82,7 +82,8 @@ impl EngineDevice {
             heddle_end.and_then(|near| Some((self.socket_netns(resources).ok()?, near)));
         let device = if heddle_end.is_some() { heddle_end } else { self.locate_device()? };
         let Some((netns, link)) = device else { return Ok(()) };
-        let (mut netlink, mut deleter) = (open_netlink(&netns)?, open_netlink(&netns)?);
+        let mut netlink = open_netlink(&netns)?;
+        let mut deleter = open_netlink(&netns)?;
         let index = link.index;
         if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {
             while !deletion.is_finished() {
@@ -121,7 +122,8 @@ impl EngineDevice {
     /// Adopts or creates the veth pair. The container engine sets the container's end up, and may
     /// already have moved that end of an adopted pair.
     fn open_veth(&self, queues: PortQueues<'_>, io: Io) -> Result<Device, PortError> {
-        let (netns, private) = (Netns::current()?, queues.private_netns()?);
+        let netns = Netns::current()?;
+        let private = queues.private_netns()?;
         let netns_id = netns.identity()?;
         let veth::Opened { near, is_adopted } =
             match veth::find_heddle_end(queues.resources(), &self.config)? {

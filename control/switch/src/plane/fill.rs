@@ -52,7 +52,9 @@ impl Budget {
             / self.worker_count
             / (2 * existing_queues + queue_count.div_ceil(self.worker_count) + 2))
             .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
-        (depth * queue_count <= remaining_frames).then_some(())?;
+        if depth * queue_count > remaining_frames {
+            return None;
+        }
         Some(self.charge(queues.get(), u32::try_from(depth).ok()?))
     }
 

@@ -132,7 +132,8 @@ impl FrameMatch<'_> {
 #[cfg(test)]
 impl Tunnels {
     pub(super) fn for_test(host: u8, vni: u32) -> Self {
-        let (address, vnis) = ([192, 0, 2, host].into(), Vni::new(vni).into_iter().collect());
+        let address = [192, 0, 2, host].into();
+        let vnis = Vni::new(vni).into_iter().collect();
         let (other_address, has_esp, published, direct_return) = Default::default();
         Self { address, other_address, port: 4789, has_esp, vnis, published, direct_return }
     }

@@ -179,7 +179,8 @@ impl PortHandoff {
             }
             Device::Memory(_) | Device::Waiting { .. } => return None,
         };
-        let (queue_key, spec) = (port.spec.queue_key()?, format!("{:?}", port.spec));
+        let queue_key = port.spec.queue_key()?;
+        let spec = format!("{:?}", port.spec);
         let (queues, xdp_queues) =
             if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
         let refusals = port.backend().map(IoBackend::fallback_reasons).unwrap_or_default();

@@ -95,7 +95,8 @@ impl DeviceKind for HostDevice {
         }
         let netns = self.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
         let Some(link) = open_netlink(&netns)?.link(self.name()).map_err(DeviceError::from)? else {
-            let (name, netns) = (self.name().to_owned(), self.netns_path().cloned());
+            let name = self.name().to_owned();
+            let netns = self.netns_path().cloned();
             return Err(PortError::NoDevice { name, netns });
         };
         if let Self::Underlay { tunnels, .. } = self

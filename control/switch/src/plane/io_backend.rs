@@ -66,7 +66,8 @@ impl<'a> OpenRequest<'a> {
         link: &'a Link,
         frame_match: FrameMatch<'a>,
     ) -> Self {
-        let (resources, workers) = (&plane.resources, plane.workers());
+        let resources = &plane.resources;
+        let workers = plane.workers();
         let is_own_device = spec.host_device().is_none();
         Self {
             resources,
@@ -126,7 +127,8 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<OpenedBackend, IoBackend
 }
 
 fn has_zero_copy(request: &OpenRequest<'_>) -> Result<bool, IoBackendError> {
-    let (ledger, device) = (&request.resources.ledger, request.link.index);
+    let ledger = &request.resources.ledger;
+    let device = request.link.index;
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
     let query = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
     Ok(request.netns.run(query)??)

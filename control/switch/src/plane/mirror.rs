@@ -45,7 +45,8 @@ pub(super) fn install_mirror(plane: &Plane, port: &Port) -> Result<(), WorkerErr
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {
         let mirror = port.mirror.as_ref().map(|MirrorTarget { egress, spec }| {
-            let (filter, snaplen) = (spec.filter, spec.snaplen);
+            let filter = spec.filter;
+            let snaplen = spec.snaplen;
             let snaplen = snaplen.and_then(|bytes| usize::try_from(bytes).ok());
             engine::Mirror {
                 to: *egress,

@@ -252,7 +252,8 @@ impl Plane {
     /// device, and frees their slots. Call it about once a second.
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
-        let (now, is_taking_over) = (self.now().tick(), self.is_heir());
+        let now = self.now().tick();
+        let is_taking_over = self.is_heir();
         self.mac_table.sweep(&mut self.tables, now, is_taking_over)
     }
 
@@ -280,7 +281,9 @@ impl Plane {
                 none.insert(FlowOffload::start(programs, &mut self.workers, state)?)
             }
         };
-        let (resources, workers, tables) = (&self.resources, &self.workers, &self.tables.current());
+        let resources = &self.resources;
+        let workers = &self.workers;
+        let tables = &self.tables.current();
         let context = OffloadContext { resources, programs, workers, tables };
         Ok(offload.update(&context, ports, &mut self.tunnels, transit_has_changed)?)
     }

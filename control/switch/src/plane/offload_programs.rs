@@ -71,7 +71,9 @@ impl OffloadPrograms {
         let warn = |error: &String| {
             tracing::warn!(error, "flow offload is unavailable, so workers forward every packet");
         };
-        (self.setting == Offload::Auto).then_some(())?;
+        if self.setting != Offload::Auto {
+            return None;
+        }
         self.loaded.get_or_init(|| load().inspect_err(warn)).as_ref().ok()
     }
 

@@ -35,7 +35,8 @@ impl DisabledOffloads {
             return Err(IoBackendError::Tags(link.name.clone()));
         }
         if link.kind.as_deref() == Some("veth") {
-            let (device, off) = (&link.name, TAG_INSERTION.join(", "));
+            let device = &link.name;
+            let off = TAG_INSERTION.join(", ");
             tracing::info!(
                 device,
                 off,

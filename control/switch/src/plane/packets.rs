@@ -67,7 +67,8 @@ impl PacketMemory {
 impl PortResources {
     /// Duplicates the descriptors that another process needs to take over packet memory.
     pub(super) fn memory_handoff(&self, files: &mut FdList) -> io::Result<MemoryHandoff> {
-        let (ledger, umem) = (&self.ledger, self.umem.get());
+        let ledger = &self.ledger;
+        let umem = self.umem.get();
         let umem_socket = umem.map(|umem| add_copy(files, Some(umem.anchor()))).transpose()?;
         Ok(MemoryHandoff {
             geometry: ledger.arena().geometry(),

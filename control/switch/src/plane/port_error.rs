@@ -53,7 +53,8 @@ pub(super) enum PortError {
 
 impl PortError {
     pub(super) fn into_waiting(self, netns: Option<Identity>) -> Device {
-        let (reason, tried) = (self.to_string(), Instant::now());
+        let reason = self.to_string();
+        let tried = Instant::now();
         let is_missing = matches!(self, Self::NoDevice { .. } | Self::Address(_));
         let pins = if let Self::BackendUnavailable { left, .. } = self { left } else { None };
         Device::Waiting { reason, tried, netns, missing: is_missing, left: pins }

@@ -150,7 +150,8 @@ struct MemoryDevice;
 impl DeviceKind for MemoryDevice {
     /// Creates the port's single queue on one worker. The other workers hand the port's packets to that worker.
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
-        let (id, workers) = (queues.port.id(), queues.worker_count());
+        let id = queues.port.id();
+        let workers = queues.worker_count();
         let owner = WorkerId(u8::try_from(id.index() % workers.max(1)).unwrap_or(0));
         let (queue, far_end) = Memory::pair(id, MEMORY_RING_LEN, Capabilities::default());
         let mut placements: Vec<_> = (0..workers).map(|_| Placement::At(owner)).collect();

@@ -169,7 +169,9 @@ impl Ports {
     pub(crate) fn store_queues(&mut self, plane: &Plane) {
         // Until a hot restart is complete, a device may still have the old process's configuration.
         if !plane.is_heir() && plane.resources.store.is_persistent() {
-            self.ports.values_mut().for_each(|port| port.store_queues(plane));
+            for port in self.ports.values_mut() {
+                port.store_queues(plane);
+            }
         }
     }
 
@@ -216,7 +218,8 @@ impl Ports {
     /// Removes a device that has no port. A failed removal is retried.
     pub fn clear(&mut self, location: DeviceLocation) {
         if let Err(error) = super::device::remove_device(&location) {
-            let (netns, name) = (location.netns.display(), &location.name);
+            let netns = location.netns.display();
+            let name = &location.name;
             tracing::warn!(%netns, name, %error, "cannot remove the device");
             self.orphan_devices.push(location);
         }

@@ -37,7 +37,8 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
     });
     let links = Netlink::open().and_then(|mut netlink| netlink.links());
     let predict = |(kind, spec): (_, PortSpec)| {
-        let (host_device, frame_match) = (spec.host_device()?, spec.frame_match()?);
+        let host_device = spec.host_device()?;
+        let frame_match = spec.frame_match()?;
         let device = host_device.name();
         let link = links.iter().flatten().find(|link| link.name == device);
         let backend = match (&links, link) {

@@ -110,7 +110,8 @@ impl PortReservations {
         self.bind_missing();
         // Find the added entries cheaply: both lists are sorted, so they differ only between their common prefix and suffix.
         let prefix_len = old_list.iter().zip(&self.forwards).take_while(|(a, b)| a == b).count();
-        let (old_list, new_list) = (&old_list[prefix_len..], &self.forwards[prefix_len..]);
+        let old_list = &old_list[prefix_len..];
+        let new_list = &self.forwards[prefix_len..];
         let suffix_len =
             old_list.iter().rev().zip(new_list.iter().rev()).take_while(|(a, b)| a == b).count();
         let changed = new_list[..new_list.len() - suffix_len].iter();
@@ -251,7 +252,8 @@ impl PortReservations {
         let is_filtered = old_socket.is_none();
         let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
-        let (proxy, ProxyConfig { targets, range }) = (self.proxy.insert(proxy), config.clone());
+        let proxy = self.proxy.insert(proxy);
+        let ProxyConfig { targets, range } = config.clone();
         let proxied_socket =
             proxy.serve(reservation.protocol, Arc::clone(&socket), targets, range.clone())?;
         Ok(ReservedSocket { range, is_filtered, socket, proxied_socket })
@@ -319,7 +321,8 @@ fn is_long_range(publication: &Publication) -> bool {
 
 fn log_conflict(listener: &Listener) -> String {
     let program = listener.owner().unwrap_or_else(|| "another program".to_owned());
-    let (address, protocol) = (listener.address, config::service::protocol_name(listener.protocol));
+    let address = listener.address;
+    let protocol = config::service::protocol_name(listener.protocol);
     tracing::warn!(at = %address, protocol, program, "published port is already in use by a local process, which keeps it");
     program
 }

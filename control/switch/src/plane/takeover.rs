@@ -157,7 +157,8 @@ impl InheritedState {
         }
         host.take(ledger, Reclaim::All);
         let Some(first_worker) = workers.first() else { return Ok(()) };
-        let (ledger, rings) = (Arc::clone(ledger), self.unadopted_rings.take());
+        let ledger = Arc::clone(ledger);
+        let rings = self.unadopted_rings.take();
         first_worker.ask(move |worker| {
             let pool = worker.engine().pool();
             for queue in rings.values().flatten() {

@@ -124,7 +124,8 @@ pub(super) fn create(
     queues: usize,
     set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
 ) -> Result<Opened, DeviceError> {
-    let (queues, mut netlink) = (device::open(name, queues)?, Netlink::open()?);
+    let queues = device::open(name, queues)?;
+    let mut netlink = Netlink::open()?;
     let new_link = find_link(&mut netlink, name)?;
     netlink.set_alias(new_link.index, &config.alias)?;
     set_up(&mut netlink, &new_link)?;

@@ -43,7 +43,8 @@ pub(super) struct VethDevice {
 impl DeviceKind for VethDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::open(&self.netns)?;
-        let (identity, private) = (netns.identity()?, queues.private_netns()?);
+        let identity = netns.identity()?;
+        let private = queues.private_netns()?;
         let mut netlink = open_netlink(&netns)?;
         let Opened { near, is_adopted } =
             open_pair(queues, &netns, &mut netlink, &self.config, self.io)?;

@@ -128,7 +128,8 @@ impl Workers {
             // This channel is a barrier. Nothing is sent on it: `recv` returns once all senders are dropped.
             let (running, all_stopped) = channel::<()>();
             let pause_worker = |worker| {
-                let ((resume, resumed), running) = (channel(), running.clone());
+                let (resume, resumed) = channel();
+                let running = running.clone();
                 let command = move |worker: &mut Worker<Switch>| {
                     drop(running);
                     resumed.recv().map(|tables| worker.engine().pipeline().set_conntrack(tables))
@@ -140,7 +141,9 @@ impl Workers {
             drop(running);
             let _ = all_stopped.recv();
             let tables = prepare();
-            resume.into_iter().for_each(|resume| _ = resume.send(tables.clone()));
+            for resume in resume {
+                _ = resume.send(tables.clone());
+            }
             threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
         })
     }

@@ -28,7 +28,9 @@ impl HandoffSa {
     /// Describes an SA for the new process.
     pub fn of(peer: PortId, is_given: bool, first_iv: u64, direction: Direction, sa: Sa) -> Self {
         let Sa { worker, spi, cipher, material, in_udp } = sa;
-        let (peer, worker, material) = (peer.0, worker.0, Some(material));
+        let peer = peer.0;
+        let worker = worker.0;
+        let material = Some(material);
         Self { peer, is_given, first_iv, direction, worker, spi, cipher, in_udp, material }
     }
 

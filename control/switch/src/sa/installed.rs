@@ -76,7 +76,9 @@ impl StaticSas {
     /// Each SA with its parameters, for a hot restart.
     pub(crate) fn installed_sas(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let to_sa = |worker: usize, sa: &StaticSa| {
-            let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
+            let spi = sa.spec.spi;
+            let cipher = sa.spec.cipher;
+            let in_udp = sa.in_udp;
             let worker = WorkerId(u8::try_from(worker).ok()?);
             let material = KeyMaterial::of(cipher, sa.secret())?;
             Some(Sa { worker, spi, cipher, material, in_udp })

@@ -75,7 +75,8 @@ impl NegotiatedSas {
         let peer = self.peer;
         let rx_packets = self.inbound.iter().map(|(_, end)| end.packets()).sum();
         self.outbound.values().map(move |(sa, end)| {
-            let (packets, bytes) = (end.packets(), end.bytes());
+            let packets = end.packets();
+            let bytes = end.bytes();
             Usage { peer, spi: sa.spi, packets, bytes, received: rx_packets }
         })
     }

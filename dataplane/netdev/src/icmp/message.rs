@@ -146,7 +146,8 @@ impl Message {
 
 fn to_reply(from: IpAddr, size: usize, header: Header, data: &[u8]) -> Result<Message, Ignored> {
     let (token, _) = data.split_first_chunk().ok_or(Ignored::Short)?;
-    let (identifier, sequence) = (header.echo.identifier.get(), header.echo.sequence_number.get());
+    let identifier = header.echo.identifier.get();
+    let sequence = header.echo.sequence_number.get();
     Ok(Message::Reply { from, size, identifier, sequence, token: u64::from_be_bytes(*token) })
 }
 
@@ -160,7 +161,8 @@ fn parse_quote_v4(bytes: &[u8]) -> Option<Quote> {
     let body = bytes.get(ip.length()?..)?;
     // An error that quotes a fragment is ignored, since heddle sends no fragments.
     let quoted = (!ip.is_fragment()).then(|| parse_transport(ip.protocol, body))??;
-    let (source, destination) = (ip.source().into(), ip.destination().into());
+    let source = ip.source().into();
+    let destination = ip.destination().into();
     Some(Quote { source, destination, length: ip.total_length.get().into(), quoted })
 }
 
@@ -169,19 +171,22 @@ fn parse_quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
     let quoted = ip.is_version_6().then(|| parse_transport(ip.next_header, body))??;
     let length = ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
-    let (source, destination) = (ip.source().into(), ip.destination().into());
+    let source = ip.source().into();
+    let destination = ip.destination().into();
     Some(Quote { source, destination, length, quoted })
 }
 
 fn parse_transport(protocol: u8, body: &[u8]) -> Option<Quoted> {
     if protocol == protocol::UDP {
         let (udp, _) = udp::Header::ref_from_prefix(body).ok()?;
-        let (source_port, destination_port) = (udp.source_port.get(), udp.destination_port.get());
+        let source_port = udp.source_port.get();
+        let destination_port = udp.destination_port.get();
         return Some(Quoted::Datagram { source_port, destination_port });
     }
     let (header, _) = Header::ref_from_prefix(body).ok()?;
     let echo_types = [(protocol::ICMP, icmp::ECHO), (protocol::ICMPV6, icmpv6::ECHO_REQUEST)];
-    let (identifier, sequence) = (header.echo.identifier.get(), header.echo.sequence_number.get());
+    let identifier = header.echo.identifier.get();
+    let sequence = header.echo.sequence_number.get();
     let is_probe = echo_types.contains(&(protocol, header.icmp.kind)) && header.icmp.code == 0;
     is_probe.then_some(Quoted::Probe { identifier, sequence })
 }

@@ -117,7 +117,8 @@ impl Netlink {
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
         let mut route = route_message(default_prefix(v6), None, index);
         // In a delete request, the scope `NoWhere` matches a route of any scope.
-        (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
+        route.header.scope = RouteScope::NoWhere;
+        route.header.kind = RouteType::Unspec;
         let request = RouteNetlinkMessage::DelRoute(route);
         // These errors mean that the route does not exist, for example because IPv6 is disabled.
         let absent_errnos = [Errno::SRCH, Errno::OPNOTSUPP, Errno::AFNOSUPPORT];

@@ -221,7 +221,8 @@ fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
 /// Parses a conntrack tuple's source and destination. The attribute types in `CTA_TUPLE_IP` are 1 and 2 for IPv4, and 3
 /// and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
 fn parse_tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
-    let (ip, transport) = (tuple.nested(1), tuple.nested(2));
+    let ip = tuple.nested(1);
+    let transport = tuple.nested(2);
     let parse_endpoint = |index: u16| {
         let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;
         let port = transport.bytes(2 + index).and_then(|port| port.try_into().ok());

@@ -162,12 +162,14 @@ impl Netlink {
 fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
     const RT_TABLE_DEFAULT: u8 = 253;
     let [mut main, mut fallback] = [(); 2].map(|()| route_message(subnet, None, index));
-    (main.header.scope, fallback.header.table) = (RouteScope::Universe, RT_TABLE_DEFAULT);
+    main.header.scope = RouteScope::Universe;
+    fallback.header.table = RT_TABLE_DEFAULT;
     [main, fallback]
 }
 
 pub(super) fn to_host_route(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
-    let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
+    let is_local = route.header.kind == RouteType::Local;
+    let mut next_hop = None;
     let mut host_route =
         HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };
     for attribute in &route.attributes {

@@ -323,7 +323,8 @@ impl Context<'_> {
     }
 
     fn decode_error(self, detail: &str) -> Error {
-        let (operation, device) = (self.operation, self.device.to_owned());
+        let operation = self.operation;
+        let device = self.device.to_owned();
         Error::Unreadable { operation, device, detail: detail.to_owned() }
     }
 }

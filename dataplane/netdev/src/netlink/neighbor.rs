@@ -192,7 +192,9 @@ fn ntf_use_request(
 }
 
 fn parse(message: &NeighbourMessage) -> Neighbor {
-    let (mut mac, mut is_managed, mut is_ours) = (None, false, false);
+    let mut mac = None;
+    let mut is_managed = false;
+    let mut is_ours = false;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(octets) => {

@@ -52,7 +52,8 @@ impl Netlink {
 
 /// Parses a single next hop; `None` for a next-hop group or a blackhole.
 fn parse_hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
-    let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
+    let [.., a, b, c, d] = object.header;
+    let attributes = Attributes(&object.attributes);
     let is_down = u32::from_ne_bytes([a, b, c, d]) & HOP_DOWN_FLAGS != 0;
     Some(NextHop {
         device: attributes.host_order_number(NHA_OIF)?.try_into().ok()?,

@@ -167,7 +167,8 @@ impl Netlink {
 
 fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     let RouteNetlinkMessage::NewRule(rule) = message else { return false };
-    let (mut priority, mut table) = (0, u32::from(rule.header.table));
+    let mut priority = 0;
+    let mut table = u32::from(rule.header.table);
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Priority(number) => priority = *number,
@@ -183,7 +184,8 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
 
 /// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.
 fn route_rank(route: &RouteMessage) -> Option<(usize, u32)> {
-    let (mut table, mut metric) = (u32::from(route.header.table), 0);
+    let mut table = u32::from(route.header.table);
+    let mut metric = 0;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Table(number) => table = *number,
@@ -261,7 +263,9 @@ fn parse_hop(
     flags: RouteNextHopFlags,
     attributes: &[RouteAttribute],
 ) -> Option<NextHop> {
-    let (mut device, mut gateway, mut is_encapsulated) = (device, None, false);
+    let mut device = device;
+    let mut gateway = None;
+    let mut is_encapsulated = false;
     for attribute in attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),

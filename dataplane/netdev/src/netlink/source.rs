@@ -89,7 +89,8 @@ impl Netlink {
             copy.header.table = RouteHeader::RT_TABLE_MAIN;
             copy.header.flags = RouteFlags::empty();
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
-            let (request, flags) = (NewRoute(copy.clone()), NLM_F_CREATE | NLM_F_EXCL);
+            let request = NewRoute(copy.clone());
+            let flags = NLM_F_CREATE | NLM_F_EXCL;
             // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
             if self.modify_device("copy a route for", index, request, flags).is_ok() {
                 copied_routes.push(copy);

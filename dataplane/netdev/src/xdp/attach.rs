@@ -98,7 +98,8 @@ impl Program {
 
     /// Replaces the running program, unless it has the same instructions and maps as the loaded one.
     fn adopt_link(&mut self, running: u32, link: FdLink) -> Result<Adoption, Cause> {
-        let (program, running) = (self.loaded_xdp()?, program_info(running));
+        let program = self.loaded_xdp()?;
+        let running = program_info(running);
         let loaded_info = program.info()?;
         if let Some(running) = running
             && running.tag() == loaded_info.tag()
@@ -114,7 +115,8 @@ impl Program {
         let mut mode = requested.unwrap_or(Mode::Driver);
         let mut result = self.attach_in_mode(mode);
         if requested.is_none() && result.is_err() {
-            (mode, result) = (Mode::Skb, self.attach_in_mode(Mode::Skb));
+            mode = Mode::Skb;
+            result = self.attach_in_mode(Mode::Skb);
         }
         let Err(cause) = result else { return Ok(Attached { mode, adoption: Adoption::New }) };
         // The attach may have failed because another process attached a program first.
@@ -125,7 +127,8 @@ impl Program {
     }
 
     fn attach_in_mode(&mut self, mode: Mode) -> Result<(), Cause> {
-        let (index, path) = (self.device.index, self.pins.pin_path(LINK_PIN));
+        let index = self.device.index;
+        let path = self.pins.pin_path(LINK_PIN);
         let mode = match mode {
             Mode::Driver => XdpMode::Driver,
             Mode::Skb => XdpMode::Skb,

@@ -234,7 +234,9 @@ impl CompiledRules {
 
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
-            let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
+            let address = mapped(address);
+            let vni = U32::new(vni);
+            let port = U16::new(port);
             let key = Tunnel { address, vni, port, padding: [0; 2] };
             self.tunnels.insert(transmute!(key), DUMMY_VALUE);
         }
@@ -262,12 +264,14 @@ impl CompiledRules {
 
 impl LocalAddress {
     fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
-        let (mask, value) = (U32::new(spis.mask()), U32::new(spis.spi));
+        let mask = U32::new(spis.mask());
+        let value = U32::new(spis.spi);
         if self.rule_flags & HAS_ESP_RULE != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
             return Err(BadRules::TwoPrefixes(address));
         }
         self.rule_flags |= HAS_ESP_RULE;
-        (self.spi_mask, self.spi_value) = (mask, value);
+        self.spi_mask = mask;
+        self.spi_value = value;
         Ok(())
     }
 }

@@ -127,8 +127,8 @@ impl Port for Queue {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         let buffered = self.buffers.take_excess(budget, batch);
-        let (mut total, mut status) =
-            (ReadCounts { frames: buffered, bytes: 0 }, ReceiveStatus::More);
+        let mut total = ReadCounts { frames: buffered, bytes: 0 };
+        let mut status = ReceiveStatus::More;
         while total.frames < budget && total.bytes < BATCH_BYTES {
             match self.receive_frames(pool, batch, budget - total.frames, counters) {
                 Ok(ReadCounts { frames, bytes }) => {

@@ -74,12 +74,14 @@ impl ReceiveBuffers {
         self.scatter_buffers
             .extend((0..max_messages).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MAX_MESSAGES];
-        let (mut packets, mut bytes) = (0, 0);
+        let mut packets = 0;
+        let mut bytes = 0;
         let result = BIG_TCP_BUFFER.with_borrow_mut(|big_buffer| {
             let message_count = self.read_messages(socket, big_buffer, &mut received)?;
             let mut deliver = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
-                    (packets, bytes) = (packets + 1, bytes + packet.len());
+                    packets = packets + 1;
+                    bytes = bytes + packet.len();
                     if packets <= limit {
                         batch.push(packet)
                     } else {

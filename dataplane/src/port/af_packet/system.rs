@@ -118,7 +118,8 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(|_| Errno::INVAL)?;
     address.sll_protocol = u16::try_from(libc::ETH_P_ALL).map_err(|_| Errno::INVAL)?.to_be();
     address.sll_ifindex = index.cast_signed();
-    let (fd, len) = (socket.as_fd().as_raw_fd(), length_of(&address));
+    let fd = socket.as_fd().as_raw_fd();
+    let len = length_of(&address);
     // SAFETY: the kernel reads `len` bytes of the address, which outlives the call.
     check_result(unsafe { libc::bind(fd, (&raw const address).cast(), len) })
 }
@@ -126,7 +127,8 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
 /// The index of the device that the socket is bound to; -1 if the device was deleted.
 pub(super) fn bound_ifindex(socket: impl AsFd) -> Result<i32, Errno> {
     let mut address = zeroed_address();
-    let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));
+    let fd = socket.as_fd().as_raw_fd();
+    let mut len = length_of(&address);
     // SAFETY: the kernel writes at most `len` bytes of the address; both outlive the call.
     check_result(unsafe { libc::getsockname(fd, (&raw mut address).cast(), &raw mut len) })?;
     Ok(address.sll_ifindex)

@@ -59,7 +59,8 @@ impl Meter {
             SocketState::Open(sockets) => query_statistics(sockets),
             SocketState::Closed(last) => *last,
         };
-        let (foreign, quarantined) = (self.unknown_addrs.read(), self.unreclaimed_frames.read());
+        let foreign = self.unknown_addrs.read();
+        let quarantined = self.unreclaimed_frames.read();
         Statistics { foreign, quarantined, ..stats }
     }
 

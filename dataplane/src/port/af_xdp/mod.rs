@@ -121,7 +121,8 @@ impl AfXdp {
         let lost = meter::receive_statistics(&self.socket.sockets).lost();
         let new_drops = lost.saturating_sub(self.kernel_drops);
         counters.count_rx_drops(drops::QUEUE_FULL, new_drops);
-        (self.kernel_drops, self.received_since_drop_check) = (self.kernel_drops.max(lost), 0);
+        self.kernel_drops = self.kernel_drops.max(lost);
+        self.received_since_drop_check = 0;
     }
 
     /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].

@@ -103,8 +103,8 @@ impl AfXdp {
     fn reclaim_packet(&mut self, buffer: DescriptorFields, pool: &mut Pool) -> Option<Packet> {
         let offset =
             (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
-        let (offset, length) =
-            (usize::try_from(offset).ok()?, usize::try_from(buffer.length).ok()?);
+        let offset = usize::try_from(offset).ok()?;
+        let length = usize::try_from(buffer.length).ok()?;
         match self.frame_owners.reclaim(&mut self.owner_id, Purpose::Fill, offset) {
             Return::Frame(frame) => {
                 self.fill_count -= 1;
@@ -165,7 +165,8 @@ fn detect_checksums(packets: &mut [Packet]) {
 impl Reassembly {
     fn append(self, bytes: &[u8], pool: &mut Pool) -> Self {
         let Self::Partial(mut packet) = self else { return self };
-        let (old_len, new_len) = (packet.len(), packet.len() + bytes.len());
+        let old_len = packet.len();
+        let new_len = packet.len() + bytes.len();
         if new_len + TAILROOM <= packet.capacity() && packet.set_len(new_len) {
             packet.data_mut()[old_len..].copy_from_slice(bytes);
             return Self::Partial(packet);

@@ -77,7 +77,8 @@ impl Socket {
         memory: UmemBinding<'_>,
     ) -> Result<Self, Error> {
         let to_error = |step| move |source| Error { queue, step, source };
-        let (fd, tx_fd) = (open(queue)?, open(queue)?);
+        let fd = open(queue)?;
+        let tx_fd = open(queue)?;
         if let UmemBinding::Own(registration, _) = memory {
             sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
         }
@@ -116,8 +117,10 @@ impl Socket {
     fn map(sockets: SocketPair, sizes: RingSizes) -> Result<Self, Errno> {
         let SocketPair { rx_fd: fd, tx_fd } = &sockets;
         let ring_offsets = sockopt::xdp_mmap_offsets(fd)?;
-        let (rx, tx) = (XDP_PGOFF_RX_RING, XDP_PGOFF_TX_RING);
-        let (fr, cr) = (XDP_UMEM_PGOFF_FILL_RING, XDP_UMEM_PGOFF_COMPLETION_RING);
+        let rx = XDP_PGOFF_RX_RING;
+        let tx = XDP_PGOFF_TX_RING;
+        let fr = XDP_UMEM_PGOFF_FILL_RING;
+        let cr = XDP_UMEM_PGOFF_COMPLETION_RING;
         Ok(Self {
             rx: Consumer::new(map_ring(fd, rx, ring_offsets.rx, sizes.rx_slots)?),
             tx: Producer::new(map_ring(tx_fd, tx, ring_offsets.tx, sizes.tx_slots)?),
@@ -227,8 +230,8 @@ fn map_ring<T>(
     let array_offset = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;
     let mapped_len = array_offset.checked_add(array_len).ok_or(Errno::INVAL)?;
     let offsets = Offsets::new(layout, mapped_len, array_len).ok_or(Errno::INVAL)?;
-    let (protection, flags) =
-        (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    let flags = MapFlags::SHARED | MapFlags::POPULATE;
     // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
     let base =
         unsafe { rustix::mm::mmap(std::ptr::null_mut(), mapped_len, protection, flags, fd, page) }?;

@@ -65,7 +65,8 @@ impl AfXdp {
         if !self.has_room(count.into(), pool, wakeups_left) {
             return Err((packet, TransmitError::Full));
         }
-        let (port, frame) = (packet.in_port, packet.into_frame());
+        let port = packet.in_port;
+        let frame = packet.into_frame();
         match self.frame_owners.lend(frame, &mut self.owner_id, Purpose::Transmit, count) {
             Ok(slot) => {
                 self.write_descriptors(slot, buffers, count, metadata);

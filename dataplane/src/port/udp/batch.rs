@@ -19,7 +19,8 @@ pub struct Batch {
 impl Batch {
     /// The offload state that marks a batch with payloads of this length.
     pub const fn offload(payload_len: u16) -> Offload {
-        let (checksum, gso) = (Checksum::Verified, Gso::Udp);
+        let checksum = Checksum::Verified;
+        let gso = Gso::Udp;
         Offload { checksum, gso, gso_size: payload_len, ..Offload::PLAIN }
     }
 

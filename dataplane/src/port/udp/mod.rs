@@ -139,7 +139,8 @@ impl Queue {
                 correct,
             );
         }
-        let (mut room, mut bytes) = (budget, 0);
+        let mut room = budget;
+        let mut bytes = 0;
         let mut has_read = false;
         while room > 0 && bytes < BATCH_BYTES {
             match self.next_packet(keeps_batches, pool) {
@@ -201,7 +202,8 @@ impl Queue {
                 system::drop_count(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
             let new_drops = u64::from(kernel_drops.wrapping_sub(self.kernel_drops));
             counters.count_rx_drops(drops::QUEUE_FULL, new_drops);
-            (self.received_since_drop_check, self.kernel_drops) = (0, kernel_drops);
+            self.received_since_drop_check = 0;
+            self.kernel_drops = kernel_drops;
         }
         Ok(())
     }

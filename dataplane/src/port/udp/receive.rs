@@ -100,7 +100,8 @@ impl ReceiveBuffers {
         let range = self.split_offset..message.len.min(self.split_offset + datagram_len);
         self.split_offset = range.end;
         if self.split_offset == message.len || message.truncated {
-            (self.split_offset, self.split_count) = (0, message_index + 1);
+            self.split_offset = 0;
+            self.split_count = message_index + 1;
         }
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
@@ -129,7 +130,8 @@ impl ReceiveBuffers {
             self.request_limit.min(limit).min(self.prediction.request_limit()),
             pool,
         )?;
-        (self.read_count, self.split_count) = (0, 0);
+        self.read_count = 0;
+        self.split_count = 0;
         let mut iovecs = ArrayVec::<_, MAX_IOVECS>::new();
         let message_buffers = self
             .slots
@@ -166,7 +168,8 @@ impl ReceiveBuffers {
     }
 
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
-        (self.read_count, self.split_count) = (0, 0);
+        self.read_count = 0;
+        self.split_count = 0;
         frames.extend(
             self.slots.drain(..).chain(self.large_buffers.drain(..)).map(Packet::into_frame),
         );
@@ -250,7 +253,8 @@ impl ReceiveBuffers {
             target.copy_from_slice(&slot.data()[..target.len()]);
         }
         self.request_limit = self.request_limit.min(BATCH_BYTES / message.len);
-        (self.split_count, self.delivered_whole_batch) = (self.split_count + 1, true);
+        self.split_count = self.split_count + 1;
+        self.delivered_whole_batch = true;
         Some(batch)
     }
 
@@ -258,13 +262,15 @@ impl ReceiveBuffers {
         let mut packet = Packet::with_room(pool, self.port, range.len())?;
         let fits = packet.set_len(range.len());
         debug_assert!(fits, "the slot was chosen for this length");
-        let (mut rest, mut offset) = (packet.data_mut(), range.start);
+        let mut rest = packet.data_mut();
+        let mut offset = range.start;
         while !rest.is_empty() {
             let chunk = self.bytes_from(message, offset);
             let len = chunk.len().min(rest.len());
             let (target, remaining) = rest.split_at_mut(len);
             target.copy_from_slice(&chunk[..len]);
-            (rest, offset) = (remaining, offset + len);
+            rest = remaining;
+            offset = offset + len;
         }
         Ok(packet)
     }
@@ -272,7 +278,8 @@ impl ReceiveBuffers {
     /// A received message's bytes from `offset` to the end of the buffer that holds them; not empty if `offset` is inside the message.
     fn bytes_from(&self, message: usize, offset: usize) -> &[u8] {
         let PredictedLayout { size, count } = self.prediction;
-        let (number, from) = (offset / size, offset % size);
+        let number = offset / size;
+        let from = offset % size;
         if number < count {
             &self.slots[message * count + number].data()[from..]
         } else {

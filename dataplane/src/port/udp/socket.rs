@@ -67,7 +67,8 @@ impl Sockets {
     /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if there are too few.
     pub fn taken_over(local: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
         let mut sockets = sockets.into_iter();
-        let (receive_fd, send_fds) = (sockets.next()?, Vec::from_iter(sockets));
+        let receive_fd = sockets.next()?;
+        let send_fds = Vec::from_iter(sockets);
         (!send_fds.is_empty()).then_some(Self { local, receive_fd, send_fds })
     }
 }

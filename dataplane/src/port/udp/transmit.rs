@@ -196,7 +196,8 @@ impl<'a> SendPlan<'a> {
         payloads: &'a [u8],
         has_gso: bool,
     ) -> &'a [u8] {
-        let (messages, segment_len) = (&mut self.messages, size.min(payloads.len()));
+        let messages = &mut self.messages;
+        let segment_len = size.min(payloads.len());
         // Only the flow's last message is considered, so that a change of traffic class cannot
         // reorder packets.
         let last_of_flow =
@@ -206,7 +207,8 @@ impl<'a> SendPlan<'a> {
         let index = index.unwrap_or_else(|| {
             let max_bytes =
                 if has_gso { MAX_BATCH_BYTES.min(MAX_GSO_SEGMENTS * segment_len) } else { 0 };
-            let (outer_headers, bytes_left) = (*address, max_bytes.max(segment_len));
+            let outer_headers = *address;
+            let bytes_left = max_bytes.max(segment_len);
             messages.push(PlannedMessage {
                 socket_id,
                 outer_headers,

@@ -34,7 +34,8 @@ impl<const N: usize> Header<N> {
 
     /// Selects the header bits that form the flow key ([`Fields`]), and the bits that indicate IP options or fragmentation.
     const KEY_MASK: [u64; N] = {
-        let (mut mask, mut offset) = ([0; N], 0);
+        let mut mask = [0; N];
+        let mut offset = 0;
         while offset < Self::PORT_RANGE.end {
             let byte_mask: u64 = match (Self::IS_V4, offset.wrapping_sub(L3_OFFSET)) {
                 // Masks out ECN, DF and the flow label.
@@ -113,7 +114,8 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
     };
     let old_frame = build_frame(decision.matched, HOP_LIMIT);
     let new_frame = build_frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
-    let (old, new) = (Header::<N>::read(&old_frame)?, Header::<N>::read(&new_frame)?);
+    let old = Header::<N>::read(&old_frame)?;
+    let new = Header::<N>::read(&new_frame)?;
     let csum_delta = |span: Range<usize>| {
         Sum::of(&new_frame[span.clone()]).without(Sum::of(&old_frame[span])).fold()
     };
@@ -160,7 +162,8 @@ impl<const N: usize> Rewrite<N> {
     /// Updates the TCP or UDP checksum as [`replace`](crate::packet::rewrite::replace) does.
     #[inline(always)]
     fn update_transport_checksum(&self, packet: &mut Packet) {
-        let (l4, offload) = (Header::<N>::L4_OFFSET, packet.offload);
+        let l4 = Header::<N>::L4_OFFSET;
+        let offload = packet.offload;
         let is_tcp = packet.layers.protocol == protocol::TCP;
         let csum_offset = if is_tcp { tcp::CHECKSUM_OFFSET } else { udp::CHECKSUM_OFFSET };
         let Some(sum) = word_at(packet, l4 + usize::from(csum_offset)) else { return };

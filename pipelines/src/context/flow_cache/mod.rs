@@ -77,7 +77,9 @@ impl FlowCache {
     #[cold]
     fn end_window(&mut self) {
         self.bypass_remaining = if self.misses > WINDOW_LOOKUPS / 3 { BYPASS_PACKETS } else { 0 };
-        (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
+        self.hits = self.hits();
+        self.lookups = 0;
+        self.misses = 0;
     }
 
     /// Applies the cached decision to a packet, if there is one and `is_valid` confirms it.

@@ -62,7 +62,8 @@ impl<const N: usize> Default for Table<N> {
     fn default() -> Self {
         let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
         let outcome = Outcome { egress, nat_witness: Witness::NONE, acl_witness: Witness::NONE };
-        let (context, header) = (Context::default(), Header([0; N]));
+        let context = Context::default();
+        let header = Header([0; N]);
         let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
         Self {
             hash_tags: [[0; SET_WAYS]; SET_COUNT],

@@ -77,7 +77,9 @@ impl Connection {
         let load_word = |index: usize| line.0[index].load(Ordering::Relaxed);
         let load_address =
             |index: usize| Address::from_words([load_word(index), load_word(index + 1)]);
-        let (client, service, backend) = (load_address(0), load_address(2), load_address(4));
+        let client = load_address(0);
+        let service = load_address(2);
+        let backend = load_address(4);
         let [client_port, service_port, backend_port, segment] = split_into_u16s(load_word(6));
         let mac_word = load_word(7);
         let [protocol, flags, ..] = mac_word.to_be_bytes();

@@ -100,7 +100,8 @@ impl Table {
         for (slot, mut state) in self.slots() {
             // Retry if a packet changes the state concurrently.
             while let Some(entry) = self.live_entry(slot, state, now, is_rejected) {
-                let (connection, old) = (entry.connection, entry.state);
+                let connection = entry.connection;
+                let old = entry.state;
                 // A direct connection continues without its entry.
                 let needs_abort = !old.phase().is_over() && !connection.is_direct();
                 let new = if needs_abort { old.to_aborted(now) } else { old.to_vacant() };
@@ -174,7 +175,9 @@ impl Table {
             protocol::TCP => state.is_established(),
             _ => matches!(state.phase(), Phase::Opening | Phase::Open),
         };
-        (state.is_aborted() || !state.is_alive(now) && was_open).then_some(())?;
+        if !(state.is_aborted() || !state.is_alive(now) && was_open) {
+            return None;
+        }
         let (connection, current) = self.read(slot);
         (current == state && lookup.matches(&connection) && !connection.is_direct())
             .then_some((connection, slot, state))

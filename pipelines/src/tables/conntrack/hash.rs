@@ -43,9 +43,12 @@ impl Key {
         if kind == Kind::Snat && !is_reply {
             // The SNAT hash omits the segment and the SNAT address: inbound packets have no segment, and `has_port` does not know the
             // address.
-            (segment, server) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..server });
+            segment = SegmentId(0);
+            server = Socket { address: Address::UNSPECIFIED, ..server };
         }
-        let ([a, b], [c, d], key) = (client.address.to_words(), server.address.to_words(), &self.0);
+        let [a, b] = client.address.to_words();
+        let [c, d] = server.address.to_words();
+        let key = &self.0;
         let address_hash = folded_mul(a ^ key[0], b ^ key[1]) ^ folded_mul(c ^ key[2], d ^ key[3]);
         let ports = u64::from(client.port) << 16 | u64::from(server.port);
         let other_fields = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;

@@ -54,7 +54,8 @@ impl Table {
     pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
         let entries = from.surviving_slots(now).filter_map(|(slot, state)| {
             let (connection, _) = from.read_if_same(slot, state)?;
-            let (kind, segment) = (Kind::of_tag(state.tag()), renumber(connection.segment.0)?);
+            let kind = Kind::of_tag(state.tag());
+            let segment = renumber(connection.segment.0)?;
             let copy = Connection { segment: SegmentId(segment), ..connection };
             Some((kind, copy, state, from.is_superseded(slot, &connection, now)))
         });

@@ -77,7 +77,8 @@ impl Table {
         if probe::is_probing() {
             return Inserted::Full;
         }
-        let (mut evicting_variant, mut oldest_closed) = (None, None::<(Connection, Found<'_>)>);
+        let mut evicting_variant = None;
+        let mut oldest_closed = None::<(Connection, Found<'_>)>;
         for variant in variants {
             // Each candidate SNAT port hashes to different buckets, so another port may need no eviction.
             match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
@@ -112,8 +113,8 @@ impl Table {
         now: Tick,
     ) -> Result<Inserted, InsertError<'_>> {
         let [forward, reverse] = self.key.hash_both_ways(kind, connection);
-        let ([first, second], [third, fourth]) =
-            (self.buckets_of(forward), self.index_lines(reverse));
+        let [first, second] = self.buckets_of(forward);
+        let [third, fourth] = self.index_lines(reverse);
         // Always lock in this order, so that one of two competing workers gets all the locks.
         let Some(_buckets) = self.locks().try_both(first, second) else {
             return Ok(Inserted::Busy);
@@ -122,7 +123,8 @@ impl Table {
         else {
             return Ok(Inserted::Busy);
         };
-        let (request, reply) = (connection.request(), connection.reply_key());
+        let request = connection.request();
+        let reply = connection.reply_key();
         let find_forward = || {
             let segment_of = |other: &Connection| {
                 if kind == Kind::Snat { other.segment } else { request.segment }
@@ -157,10 +159,12 @@ impl Table {
     pub(super) fn find_free_slot(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
         let [first, second] = self.buckets_of(hash);
         let is_free = |state: State| !state.is_alive(now);
-        let (mut bucket, mut ways) = (first, self.match_mask(first, is_free));
+        let mut bucket = first;
+        let mut ways = self.match_mask(first, is_free);
         let second_free = self.match_mask(second, is_free);
         if second_free.count_ones() > ways.count_ones() {
-            (bucket, ways) = (second, second_free);
+            bucket = second;
+            ways = second_free;
         }
         let slot = (ways != 0).then(|| (bucket, ways.trailing_zeros() as usize))?;
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))

@@ -142,7 +142,8 @@ impl Found<'_> {
             if new_state == state {
                 return;
             }
-            let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
+            let success = Ordering::Relaxed;
+            let failure = Ordering::Relaxed;
             match self.state_word.compare_exchange(state.0, new_state.0, success, failure) {
                 Err(current) if State(current).is_of_same_connection(state) => {
                     state = State(current)
@@ -179,7 +180,9 @@ impl Found<'_> {
 
     /// Frees the slot. Returns false if the entry's state has changed since the lookup.
     pub fn end(&self) -> bool {
-        let (old, new, relaxed) = (self.state.0, self.state.to_vacant().0, Ordering::Relaxed);
+        let old = self.state.0;
+        let new = self.state.to_vacant().0;
+        let relaxed = Ordering::Relaxed;
         !probe::is_probing() && self.state_word.compare_exchange(old, new, relaxed, relaxed).is_ok()
     }
 }
@@ -215,8 +218,8 @@ impl Table {
         let lock_lines = locks::lines_for(buckets * (1 + INDEX_LINES));
         let has_locks = trailer_lines >= import::NAME_HASH_LINES + lock_lines;
         let private_locks = (!has_locks).then(|| SharedLines::heap(lock_lines));
-        let (key, (aborted_backends, tracked_addresses)) =
-            (Key::new(header_word(notes::SEED)), Default::default());
+        let key = Key::new(header_word(notes::SEED));
+        let (aborted_backends, tracked_addresses) = Default::default();
         Self {
             lines,
             buckets,

@@ -14,7 +14,8 @@ impl Table {
     #[inline(always)]
     pub(super) fn mark_used(&self, bucket: usize) {
         let group = bucket >> self.group_shift();
-        let (word, bit) = (self.used_word(group / WORD_BITS), 1 << (group % WORD_BITS));
+        let word = self.used_word(group / WORD_BITS);
+        let bit = 1 << (group % WORD_BITS);
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::Relaxed);
         }

@@ -82,7 +82,8 @@ impl<'a> Slot<'a> {
     }
 
     pub(super) fn compare_swap(self, old_value: Value, next: Value) -> bool {
-        let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
+        let success = Ordering::AcqRel;
+        let failure = Ordering::Relaxed;
         self.value.compare_exchange(old_value.0, next.0, success, failure).is_ok()
     }
 
@@ -100,7 +101,8 @@ impl<'a> Slot<'a> {
     }
 
     pub(super) fn to_row(self) -> Option<Row> {
-        let (key, value) = (self.key()?, self.value());
+        let key = self.key()?;
+        let value = self.value();
         Some(Row { key, entry: value.entry()?, seen: value.last_seen() })
     }
 

@@ -50,7 +50,8 @@ impl Table {
                 Learned::Busy
             };
         }
-        let (hash, now) = (self.view().hash(key), seen_value.last_seen());
+        let hash = self.view().hash(key);
+        let now = seen_value.last_seen();
         if old_value.last_seen().age(now) >= moves::WINDOW {
             self.moves.forget(key, hash);
         }
@@ -89,7 +90,8 @@ impl Table {
     }
 
     fn move_entry(&self, slot: Slot<'_>, old_value: Value, next: Value, limit: u32) -> Learned {
-        let (from, to) = (old_value.port(), next.port());
+        let from = old_value.port();
+        let to = next.port();
         if !self.try_increment_count(to, limit) {
             return Learned::Refused;
         }
@@ -105,11 +107,13 @@ impl Table {
     /// key and the ageing sweep.
     fn insert(&self, key: Key, seen_value: Value, limit: u32) -> Learned {
         let hash = self.view().hash(key);
-        let (first, second) = (self.view().primary_index(hash), self.view().secondary_index(hash));
+        let first = self.view().primary_index(hash);
+        let second = self.view().secondary_index(hash);
         let Some(_locked) = Locks(&self.locks).try_both(first, second) else {
             return Learned::Busy;
         };
-        let (primary, secondary) = (&self.lines[first], &self.lines[second]);
+        let primary = &self.lines[first];
+        let secondary = &self.lines[second];
 
         let key_slot = bucket::find(primary, key).or_else(|| bucket::find(secondary, key));
         if let Some(slot) = key_slot {

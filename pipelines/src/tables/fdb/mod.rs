@@ -296,7 +296,8 @@ impl Table {
         }
         let [first, second, ..] = lines.notes().0.each_ref().map(|n| n.load(Ordering::Relaxed));
         let locks = SharedLines::heap(locks::lines_for(lines.len()));
-        let (counts, moves) = (Counts::from_lines(counts), Moves::new());
+        let counts = Counts::from_lines(counts);
+        let moves = Moves::new();
         Ok(Self { lines, seed: [first, second], locks, counts, moves })
     }
 

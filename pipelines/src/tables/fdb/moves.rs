@@ -152,7 +152,8 @@ impl Record {
     }
 
     fn compare_swap(&self, old_state: State, next: State) -> bool {
-        let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
+        let success = Ordering::AcqRel;
+        let failure = Ordering::Relaxed;
         self.state.compare_exchange(old_state.0, next.0, success, failure).is_ok()
     }
 }
@@ -176,7 +177,8 @@ impl State {
 
     fn new(original: Entry, count: u32, since: Tick) -> Self {
         let generation = u64::from(original.generation.number());
-        let (count, since) = (u64::from(count) << 28, u64::from(since.0 & Self::TICK_MASK));
+        let count = u64::from(count) << 28;
+        let since = u64::from(since.0 & Self::TICK_MASK);
         Self(u64::from(original.port.0) << 48 | generation << 32 | count | since)
     }
 

@@ -56,7 +56,8 @@ impl Sweeper {
     /// Frees the slots of an earlier sweep, whose grace period is over.
     pub fn recycle(&self, retired: Retired) {
         for slot in retired.0 {
-            let (bucket, way) = (slot as usize / WAYS, slot as usize % WAYS);
+            let bucket = slot as usize / WAYS;
+            let way = slot as usize % WAYS;
             self.free_slot(bucket, way);
         }
     }

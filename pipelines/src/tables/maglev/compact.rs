@@ -42,7 +42,9 @@ struct Ranking {
 impl Compact {
     /// Compresses the full Maglev table `owners`; `None` if it has too many backends or mispredicted slots.
     pub(super) fn compress(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
-        (permutations.len() <= MAX_CANDIDATES).then_some(())?;
+        if permutations.len() > MAX_CANDIDATES {
+            return None;
+        }
         let min_weight = permutations.iter().map(|permutation| permutation.weight).min()?;
         let is_weighted = permutations.iter().any(|permutation| permutation.weight != min_weight);
         let ranking_of = |permutation: &Permutation| {

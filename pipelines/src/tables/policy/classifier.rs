@@ -135,7 +135,8 @@ fn protocol_ranges(rule: &Rule) -> Vec<(u128, u128)> {
         None if needs_ip => (0, NON_IP - 1),
         None => (0, NON_IP),
     };
-    let (sent, received) = ((first, last), (first + INBOUND_OFFSET, last + INBOUND_OFFSET));
+    let sent = (first, last);
+    let received = (first + INBOUND_OFFSET, last + INBOUND_OFFSET);
     match rule.direction {
         None => vec![sent, received],
         Some(Direction::Sent) => vec![sent],
@@ -152,7 +153,8 @@ struct DimensionBuilder {
 
 impl DimensionBuilder {
     fn new(rules: usize) -> Self {
-        let (empty, chunks_per_row) = (Chunk::default(), rules.div_ceil(CHUNK_RULES));
+        let empty = Chunk::default();
+        let chunks_per_row = rules.div_ceil(CHUNK_RULES);
         Self { chunks: vec![empty], chunk_indices: [(empty, 0)].into(), chunks_per_row }
     }
 
@@ -165,8 +167,8 @@ impl DimensionBuilder {
             boundaries.extend(bounds.flatten().map(|edge| (edge, rule)));
         }
         boundaries.sort_unstable();
-        let (mut bits, mut row) =
-            (vec![Chunk::default(); self.chunks_per_row], vec![0; self.chunks_per_row]);
+        let mut bits = vec![Chunk::default(); self.chunks_per_row];
+        let mut row = vec![0; self.chunks_per_row];
         let mut table = Dimension { range_starts: vec![0], chunk_indices: Vec::new() };
         for edges in boundaries.chunk_by(|item, next| item.0 == next.0) {
             let start = edges[0].0;

@@ -42,7 +42,8 @@ impl Inbound {
     /// Creates an unused SA with extended sequence numbers and the default anti-replay window.
     pub fn new(spi: Spi, key: Key, peer: PortId) -> Self {
         let (packets, bytes) = Default::default();
-        let (window, owner_worker) = (Window::new(window::DEFAULT_SIZE), AtomicU16::new(NO_OWNER));
+        let window = Window::new(window::DEFAULT_SIZE);
+        let owner_worker = AtomicU16::new(NO_OWNER);
         Self { spi, peer, extended: true, key, window, owner_worker, packets, bytes }
     }
 
@@ -125,7 +126,8 @@ impl Inbound {
     /// Makes `worker` the owner if there is none. Fails with the other worker that owns the SA.
     #[inline(always)]
     pub(crate) fn claim_owner(&self, worker: WorkerId) -> Result<(), WorkerId> {
-        let (claimant, owner) = (u16::from(worker.0) + 1, self.owner_worker.load(Relaxed));
+        let claimant = u16::from(worker.0) + 1;
+        let owner = self.owner_worker.load(Relaxed);
         if owner == claimant { Ok(()) } else { self.claim_unowned(claimant) }
     }
 

@@ -36,7 +36,8 @@ impl Window {
     pub fn new(size: u32) -> Self {
         let size = if size == 0 { 0 } else { size.clamp(*SIZES.start(), *SIZES.end()) };
         let blocks = (u64::from(size).div_ceil(BLOCK_BITS) + 1).next_power_of_two();
-        let (size, highest_seq) = (size.into(), AtomicU64::new(0));
+        let size = size.into();
+        let highest_seq = AtomicU64::new(0);
         Self { size, highest_seq, blocks: (0..blocks).map(|_| AtomicU64::new(0)).collect() }
     }
 

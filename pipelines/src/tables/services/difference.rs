@@ -55,7 +55,8 @@ fn is_same_entry<K: Eq>(first: &(K, Arc<Service>), second: &(K, Arc<Service>)) -
 /// `list` without the prefix and the suffix that it shares with `other`.
 fn changed_range<'l, T>(list: &'l [T], other: &[T], is_same: impl Fn(&T, &T) -> bool) -> &'l [T] {
     let prefix_len = list.iter().zip(other).take_while(|(a, b)| is_same(a, b)).count();
-    let (list, other) = (&list[prefix_len..], &other[prefix_len..]);
+    let list = &list[prefix_len..];
+    let other = &other[prefix_len..];
     let from_end = list.iter().rev().zip(other.iter().rev());
     &list[..list.len() - from_end.take_while(|(a, b)| is_same(a, b)).count()]
 }

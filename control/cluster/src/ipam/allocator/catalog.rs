@@ -22,7 +22,8 @@ impl Allocations {
             }
         }
         let Some(ServiceDefinition { name, network, ports, .. }) = new else { return Ok(()) };
-        let (service, network) = (name.clone(), network.clone());
+        let service = name.clone();
+        let network = network.clone();
         let holder = PortOwner { host: RESERVED_OWNER, service, network };
         for &(protocol, port) in ports {
             self.publish_port(protocol, Some(port), holder.clone(), now)?;

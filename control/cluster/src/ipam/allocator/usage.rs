@@ -40,7 +40,8 @@ impl Allocations {
         let vni_usage = usage("VXLAN identifiers".to_owned(), used_vnis, LAST_VNI - FIRST_VNI + 1);
         let port_usage = [TCP, UDP, SCTP].map(|protocol| {
             let (low, high) = DYNAMIC_PORTS;
-            let (first, last) = (port_key(protocol, low), port_key(protocol, high));
+            let first = port_key(protocol, low);
+            let last = port_key(protocol, high);
             let resource =
                 format!("published {} ports from {low} to {high}", protocol_name(protocol));
             usage(resource, self.ports.taken((first, last)), last - first + 1)

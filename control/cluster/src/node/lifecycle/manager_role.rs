@@ -55,7 +55,8 @@ impl LocalNode {
 
     /// Adopts the new epoch after another host has recovered the cluster. If this host was a manager in the old epoch, it becomes a worker.
     pub(super) async fn reconcile_epoch(&mut self) {
-        let (epoch, host) = (self.member_rpc.trust.epoch(), self.host_id());
+        let epoch = self.member_rpc.trust.epoch();
+        let host = self.host_id();
         if epoch > self.credentials.epoch {
             tracing::warn!(
                 epoch = epoch.0,
@@ -64,7 +65,8 @@ impl LocalNode {
             );
             self.set_aside_superseded_log().await;
             self.credentials.lost_revision = None;
-            (self.credentials.epoch, self.needs_saving) = (epoch, true);
+            self.credentials.epoch = epoch;
+            self.needs_saving = true;
             // A cached view from before the recovery may still list this host as a manager, so it is corrected here.
             if self.credentials.view.revision < epoch.first_log_index() {
                 let view = &mut self.credentials.view;
@@ -111,7 +113,8 @@ impl LocalNode {
     pub(super) async fn start_raft(&mut self) -> Result<Manager, Error> {
         let host = self.host_id();
         let log = self.open_log().await?;
-        let (member_rpc, addresses) = (self.member_rpc.clone(), Rc::clone(&self.handler.addresses));
+        let member_rpc = self.member_rpc.clone();
+        let addresses = Rc::clone(&self.handler.addresses);
         let new_link = move |to, node: &BasicNode| {
             let target = node.addr.parse().ok().zip(member_rpc.tls_for(Some(to)).ok());
             let client = target.map(|(address, tls)| RpcClient::new(address, tls));
@@ -135,7 +138,8 @@ impl LocalNode {
 
     /// Opens the Raft log, unless it was rolled back.
     async fn open_log(&mut self) -> Result<LogStore, Error> {
-        let (host, view) = (self.host_id(), &self.credentials.view);
+        let host = self.host_id();
+        let view = &self.credentials.view;
         let mut is_voter = view.deciding.contains(&host);
         if let Some(lost) = self.credentials.lost_revision {
             let has_other_voters = view.deciding.iter().any(|voter| *voter != host);

@@ -54,7 +54,8 @@ impl LocalNode {
         }
         while self.tasks.renewal.try_join_next().is_some() {}
         if self.tasks.renewal.is_empty() {
-            let (managers, events) = (self.session.managers.clone(), self.event_sender.clone());
+            let managers = self.session.managers.clone();
+            let events = self.event_sender.clone();
             self.tasks.renewal.spawn_local(async move {
                 match managers.call(RENEW_PATH, &()).await {
                     Ok(admission) => _ = events.send(NodeEvent::Renewed(admission)),
@@ -73,12 +74,13 @@ impl LocalNode {
         self.replica.set_signer(signer(&admission, &self.resources.identity)?);
         self.member_rpc.tls.show(certified_key(&admission, &self.resources.identity)?);
         let is_ca_rotated = self.member_rpc.trust.set_authority(der(&admission.authority)?);
-        (self.credentials.issued_at, self.credentials.admission) =
-            (admission.issued_at(), admission);
+        self.credentials.issued_at = admission.issued_at();
+        self.credentials.admission = admission;
         self.needs_saving = true;
         self.clock_skew_seen_at = self.is_renewal_due().then(Instant::now);
         if self.clock_skew_seen_at.is_some() {
-            let (now, issued) = (since_epoch(), self.credentials.issued_at);
+            let now = since_epoch();
+            let issued = self.credentials.issued_at;
             tracing::warn!(
                 "this host's clock is {} s {} the leader's: synchronize the clocks",
                 now.abs_diff(issued).as_secs(),
@@ -98,7 +100,8 @@ impl LocalNode {
 
     /// Whether half of the certificate's lifetime has passed, or it was issued in the future.
     fn is_renewal_due(&self) -> bool {
-        let (now, issued_at) = (since_epoch(), self.credentials.issued_at);
+        let now = since_epoch();
+        let issued_at = self.credentials.issued_at;
         now > issued_at + LIFETIME / 2 || now + MAX_CLOCK_SKEW < issued_at
     }
 }

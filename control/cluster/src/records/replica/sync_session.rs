@@ -85,7 +85,8 @@ impl SyncSession {
         let mut last_source = None;
         let response_bytes: usize = response.sets.iter().map(SetDelta::wire_bytes).sum();
         let parse_time = PARSE_TIME_PER_BYTE * u32::try_from(response_bytes).unwrap_or(u32::MAX);
-        (self.synced_version, self.processing_time) = (response.version, parse_time);
+        self.synced_version = response.version;
+        self.processing_time = parse_time;
         for delta in response.sets {
             let SetDelta { source, version, is_whole, .. } = delta;
             if last_source.replace(source) >= Some(source) {
@@ -121,7 +122,8 @@ pub(crate) async fn sync_from(
     mut subscriptions: watch::Receiver<Subscriptions>,
     mut on_records: impl FnMut(HostId, RemoteRecords),
 ) {
-    let (mut session, mut last_comparison) = (SyncSession::default(), Instant::now());
+    let mut session = SyncSession::default();
+    let mut last_comparison = Instant::now();
     let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
         // A rejected record set is retried only at the next full version comparison, so that comparison is brought forward.
@@ -129,7 +131,8 @@ pub(crate) async fn sync_from(
             interval = ANTI_ENTROPY_INTERVAL;
         }
         if last_comparison.elapsed() >= interval {
-            (session, last_comparison) = (SyncSession::default(), Instant::now());
+            session = SyncSession::default();
+            last_comparison = Instant::now();
             interval = anti_entropy_interval(replica.peer_count());
         }
         if subscriptions.has_changed().unwrap_or_default() {

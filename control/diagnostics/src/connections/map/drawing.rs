@@ -100,8 +100,10 @@ fn route(
 ) -> (String, [usize; 2]) {
     if start.left == end.left {
         let reach = COLUMN_GAP / 3 + offset / 2;
-        let (x, turn) = (start.right, start.right + reach);
-        let (first, last) = (start.y + 8, end.y - 8);
+        let x = start.right;
+        let turn = start.right + reach;
+        let first = start.y + 8;
+        let last = end.y - 8;
         return (
             format!("M{x} {first}C{turn} {first} {turn} {last} {x} {last}"),
             [x + reach * 3 / 4, first.midpoint(last)],
@@ -131,7 +133,8 @@ fn route(
     let mut path = format!("M{} {}", points[0][0], points[0][1]);
     let mut label = points[0];
     for pair in points.windows(2) {
-        let ([x0, y0], [x1, y1]) = (pair[0], pair[1]);
+        let [x0, y0] = pair[0];
+        let [x1, y1] = pair[1];
         let middle = x0.midpoint(x1);
         let bend = if crossed.is_empty() { offset } else { 0 };
         path.push_str(&format!("C{middle} {} {middle} {} {x1} {y1}", y0 + bend, y1 + bend));

@@ -71,7 +71,9 @@ fn parse_table(text: &str, version: Version, (table, priority): (&str, i32)) -> 
 
 /// Splits a line at spaces outside double quotes.
 fn split_words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut is_quoted = false;
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match character {

@@ -155,7 +155,8 @@ fn apply_bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<Loaded
     let is_simple_mask = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
         && data_value(attrs, 5)?.iter().all(|byte| *byte == 0);
-    let (register, mask) = (attrs.number(2)?, data_value(attrs, 4)?);
+    let register = attrs.number(2)?;
+    let mask = data_value(attrs, 4)?;
     is_simple_mask.then_some(LoadedRegister { register, mask, ..loaded })
 }
 
@@ -177,7 +178,8 @@ fn condition(
 
 fn decode_cmp(attrs: Attributes<'_>) -> Option<ValueRanges> {
     let value = data_value(attrs, 3)?;
-    let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
+    let lowest = vec![0; value.len()];
+    let highest = vec![u8::MAX; value.len()];
     // `enum nft_cmp_ops`: ==, !=, <, <=, >, >=.
     Some(match attrs.number(2)? {
         operator @ (0 | 1) => (vec![value.clone()..=value], operator == 1),

@@ -7,7 +7,8 @@ use super::super::packet::{Field, RTN_LOCAL, RTN_UNICAST, TCP_FLAGS_OFFSET};
 use super::super::ruleset::{Action, Condition, Rule};
 
 pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
-    let (name, revision) = (attrs.text(1).unwrap_or_default(), attrs.number(2).unwrap_or(0));
+    let name = attrs.text(1).unwrap_or_default();
+    let revision = attrs.number(2).unwrap_or(0);
     if name == "comment" {
         rule.comment = attrs.text(3);
         return;
@@ -82,8 +83,10 @@ fn decode_match(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Co
 
 /// Decodes `struct xt_tcp` into conditions on the ports and the TCP flags.
 fn tcp_conditions(info: MatchData<'_>) -> Option<Vec<Condition>> {
-    let (option, mask, flags, invert_flags) =
-        (info.u8_at(8)?, info.u8_at(9)?, info.u8_at(10)?, info.u8_at(11)?);
+    let option = info.u8_at(8)?;
+    let mask = info.u8_at(9)?;
+    let flags = info.u8_at(10)?;
+    let invert_flags = info.u8_at(11)?;
     let flags = Condition::masked(Field::Transport(TCP_FLAGS_OFFSET, 1), vec![mask], vec![flags]);
     let mut conditions = port_conditions(info, invert_flags)?;
     conditions.push(flags.negated_if(invert_flags & 4 != 0));
@@ -105,7 +108,8 @@ fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Conditio
 /// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.
 fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
     let port_offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
-    let (mut ranges, mut index) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut index = 0;
     while index < usize::from(info.u8_at(1)?) {
         let end_index = index + usize::from(info.u8_at(32 + index)? != 0);
         ranges.push((info.u16_at(2 + 2 * index)?, info.u16_at(2 + 2 * end_index)?));
@@ -118,7 +122,9 @@ fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
 fn decode_conntrack(info: MatchData<'_>) -> Option<Condition> {
     const STATE_FLAG: u16 = 1;
     const ALIAS_FLAG: u16 = 1 << 13;
-    let (flags, invert_flags, states) = (info.u16_at(146)?, info.u16_at(148)?, info.u16_at(150)?);
+    let flags = info.u16_at(146)?;
+    let invert_flags = info.u16_at(148)?;
+    let states = info.u16_at(150)?;
     let condition = Condition::any_bit(Field::XtState, states.into());
     (flags & !ALIAS_FLAG == STATE_FLAG)
         .then(|| condition.negated_if(invert_flags & STATE_FLAG != 0))

@@ -50,7 +50,8 @@ async fn watch_directory(api: &Path) -> io::Result<()> {
         _ = inotify::add_watch(&inotify_fd, NETWORK_DIRECTORY, inotify::WatchFlags::DELETE);
         let Ok(readiness) = timeout(RETRY_INTERVAL, inotify_fd.readable()).await else { continue };
         readiness?.clear_ready();
-        let (api, names) = (api.to_owned(), deleted_networks(inotify_fd.get_ref()));
+        let api = api.to_owned();
+        let names = deleted_networks(inotify_fd.get_ref());
         let was_deleted = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
         if let Err(error) =
             spawn_blocking(move || prune(&Attachments::connect(&api)?, was_deleted)).await?
@@ -61,7 +62,8 @@ async fn watch_directory(api: &Path) -> io::Result<()> {
 }
 
 fn deleted_networks(events: &OwnedFd) -> Vec<String> {
-    let (mut buffer, mut names) = ([MaybeUninit::uninit(); 4096], Vec::new());
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut names = Vec::new();
     let mut reader = inotify::Reader::new(events, &mut buffer);
     while let Ok(event) = reader.next() {
         let name = event.file_name().and_then(|file| file.to_str().ok()?.strip_suffix(".json"));

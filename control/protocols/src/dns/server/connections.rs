@@ -84,8 +84,8 @@ impl Server {
             self.connections.remove(&number);
             return false;
         }
-        let (scope, client_key) =
-            (container.scope.clone(), ClientKey::Container(client.listener_id));
+        let scope = container.scope.clone();
+        let client_key = ClientKey::Container(client.listener_id);
         for message in messages {
             self.handle_query(&message, &scope, client_key, Recipient::Connection(number), now);
         }

@@ -68,7 +68,8 @@ impl Server {
             return self
                 .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
-        let (key, random) = (Key::new(upstreams, request), &mut || self.random.next());
+        let key = Key::new(upstreams, request);
+        let random = &mut || self.random.next();
         match self.forwarder.ask(key, request, (client, waiter.clone()), random, now) {
             QueryOutcome::Known(waiter, response) => {
                 self.counters.cached.add(1);

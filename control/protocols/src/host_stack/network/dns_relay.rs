@@ -70,7 +70,8 @@ impl Network {
         match visitor.route {
             ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let mut phy = output.phy(self.port, &self.config, &self.counters);
-                let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));
+                let from = (self.config.mac, gateway);
+                let to = (mac, visitor.client);
                 send_datagram(&mut phy, from, to, &message);
             }
             ReturnPath::Stream(number) => {

@@ -95,11 +95,13 @@ impl Network {
 
     /// Starts due checks and collects results. Returns whether there was any work.
     pub(super) fn run_health_checks(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
-        let (time, instant) = (Duration::from(now), to_smoltcp_time(now));
+        let time = Duration::from(now);
+        let instant = to_smoltcp_time(now);
         if !self.probes.is_due(time) {
             return false;
         }
-        let (probes, load) = (&mut self.probes, PuntLoad::from_counters(&self.counters));
+        let probes = &mut self.probes;
+        let load = PuntLoad::from_counters(&self.counters);
         let due_backends = probes.take_due_backends(time, &self.config.addresses);
         let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
@@ -168,7 +170,8 @@ impl Probes {
 
     /// Dequeues the backends whose check is due, each with the gateway address in its subnet.
     fn take_due_backends(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
-        let (mut due_backends, free_slots) = (Vec::new(), self.free_slots());
+        let mut due_backends = Vec::new();
+        let free_slots = self.free_slots();
         while due_backends.len() < free_slots
             && let Some(number) = self.timers.pop_expired(now)
         {
@@ -189,7 +192,8 @@ impl Probes {
         now: Duration,
         load_at_start: PuntLoad,
     ) {
-        let ((number, local), IpStack { interface, sockets, .. }) = (backend, stack);
+        let (number, local) = backend;
+        let IpStack { interface, sockets, .. } = stack;
         // Source ports are used round-robin. By the time a port is reused, its previous probe has ended.
         self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
         let port = SNAT_PORTS.start() + self.source_port_offset;
@@ -223,7 +227,8 @@ impl Probes {
     /// Collects the results of open probes, and removes finished ones.
     fn poll(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: PuntLoad) {
         self.has_input = false;
-        let (mut probes, mut closing_count) = (std::mem::take(&mut self.open_probes), 0);
+        let mut probes = std::mem::take(&mut self.open_probes);
+        let mut closing_count = 0;
         probes.retain_mut(|probe| {
             let backend = self.backends.get_mut(&probe.backend_id);
             let check = backend.as_ref().map(|backend| backend.target.rule.check.clone());
@@ -321,7 +326,8 @@ impl Probe {
     }
 
     fn close(&mut self, sockets: &mut SocketSet<'static>, now: Duration) {
-        (self.has_result, self.deadline) = (true, now.saturating_add(CLOSE_TIMEOUT));
+        self.has_result = true;
+        self.deadline = now.saturating_add(CLOSE_TIMEOUT);
         if self.icmp_errors.is_none() {
             sockets.get_mut::<tcp::Socket<'_>>(self.socket).close();
         }

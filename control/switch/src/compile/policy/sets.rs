@@ -67,7 +67,8 @@ impl<'m> AddressSets<'m> {
         matches: impl Fn(&Member<'_>) -> Option<bool>,
         allows: bool,
     ) -> AddressSet {
-        let (model, paths) = (self.model, self.paths);
+        let model = self.model;
+        let paths = self.paths;
         let mut set = AddressSet::default();
         let mut by_answer = HashMap::<Option<bool>, Vec<IpAddr>>::new();
         let members = self

@@ -38,7 +38,8 @@ impl QueueBinder<'_> {
             }
             return self.bind_all(sockets, |settings| AfXdp::open(umem, settings)).map(|()| None);
         }
-        let (ledger, mut refusal) = (&request.resources.ledger, None);
+        let ledger = &request.resources.ledger;
+        let mut refusal = None;
         let mut failure = mtu_error();
         for &binding in bindings {
             let result = if binding.carries(link.mtu) {
@@ -70,7 +71,8 @@ impl QueueBinder<'_> {
         sockets: &mut Sockets,
         open: impl Fn(af_xdp::Settings) -> Result<AfXdp, af_xdp::Error> + Sync,
     ) -> Result<(), IoBackendError> {
-        let (first_index, open) = (sockets.queues.len(), &open);
+        let first_index = sockets.queues.len();
+        let open = &open;
         let result = (0..self.queue_count.max(1)).try_for_each(|number| {
             let settings = socket_settings(self.request, self.link, number, self.fill_depth);
             // Borrow mutably to pass the socket to the namespace's thread: its rings are not `Sync`, so only `&mut` is `Send`.

@@ -76,8 +76,9 @@ fn take_over_xdp(
         return Ok(None);
     };
     let Some(why) = reason_to_keep(request, &sockets.queues)? else { return Ok(None) };
-    let (netns, mut remaining_queues, mut backends) =
-        (request.netns.identity()?, &sockets.queues[..], Vec::new());
+    let netns = request.netns.identity()?;
+    let mut remaining_queues = &sockets.queues[..];
+    let mut backends = Vec::new();
     for (link, queue_counts) in stack.devices.into_iter().zip(counts) {
         let device_sockets;
         (device_sockets, remaining_queues) =
@@ -88,8 +89,8 @@ fn take_over_xdp(
         }
         let is_copy_mode = link.kind.is_none() && device_sockets[0].mode() == Mode::Copy;
         let mut receiver = Receiver::new(link, stack.vlan, !sockets.vxlan_queues.is_empty());
-        (receiver.queue_counts, receiver.fallback_reason) =
-            (queue_counts, is_copy_mode.then(|| inherited.fallback_reason(backends.len())));
+        receiver.queue_counts = queue_counts;
+        receiver.fallback_reason = is_copy_mode.then(|| inherited.fallback_reason(backends.len()));
         let fill_frames =
             request.resources.fill_budget.charge(queue_counts.receive, device_sockets[0].depth());
         backends.push(receiver.into_backend(device_sockets, fill_frames, None, why.clone()));
@@ -116,8 +117,8 @@ fn restore_sockets(
             let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
             let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
             let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };
-            let (ledger, settings) =
-                (&request.resources.ledger, socket_settings(request, link, number, 0));
+            let ledger = &request.resources.ledger;
+            let settings = socket_settings(request, link, number, 0);
             sockets.queues.push(AfXdp::take_over(ledger, settings, files, &parameters)?);
         }
     }
@@ -187,8 +188,8 @@ impl IoBackend {
             let sockets: Vec<_> = meters.iter().map_while(|meter| meter.socket()).collect();
             let attached =
                 AttachedProgram::new(request, &receiver.link, rules.as_deref(), true, &sockets)?;
-            (*program, *off) =
-                (Some((attached.program, attached.mode)), attached.disabled_offloads);
+            *program = Some((attached.program, attached.mode));
+            *off = attached.disabled_offloads;
         }
         Ok(())
     }

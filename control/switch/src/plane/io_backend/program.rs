@@ -31,7 +31,8 @@ impl AttachedProgram {
         allows_skb: bool,
         inherited: &[OwnedFd],
     ) -> Result<Self, IoBackendError> {
-        let (pins, is_own_device) = (request.resources.pins()?, request.is_own_device);
+        let pins = request.resources.pins()?;
+        let is_own_device = request.is_own_device;
         request.netns.run(|| {
             let load = if rules.is_some() { Program::load_with_rules } else { Program::load };
             let mut program = Box::new(load(pins, link.index)?);

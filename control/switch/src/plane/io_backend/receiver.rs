@@ -50,8 +50,9 @@ impl Receiver {
             .map(|attached| ((attached.program, attached.mode), attached.disabled_offloads))
             .unzip();
         let meters = sockets.iter().map(|socket| Arc::clone(socket.meter())).collect();
-        let (queues, off, receiver) =
-            (sockets.len(), off.flatten(), Self { multi_buffer, ..self }.into());
+        let queues = sockets.len();
+        let off = off.flatten();
+        let receiver = Self { multi_buffer, ..self }.into();
         IoBackend::Xdp { program, mode, queues, meters, fill, off, why, receiver }
     }
 

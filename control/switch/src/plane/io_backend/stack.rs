@@ -44,7 +44,8 @@ pub enum Unsupported {
 impl DeviceStack {
     /// Resolves the lower devices of `link` among all `links` of its namespace.
     pub(super) fn resolve(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
-        let (mut devices, mut vlan) = (Vec::new(), None);
+        let mut devices = Vec::new();
+        let mut vlan = None;
         // This traversal terminates, because the kernel does not allow cycles among stacked devices.
         let mut pending_links = vec![link];
         while let Some(device) = pending_links.pop() {

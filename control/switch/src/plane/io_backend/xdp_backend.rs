@@ -25,8 +25,8 @@ pub(in crate::plane) fn open_xdp(
     request: &OpenRequest<'_>,
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
-    let (DeviceStack { devices, vlan, uses_lower_devices }, workers) =
-        (receiving_stack(request)?, request.workers.len());
+    let DeviceStack { devices, vlan, uses_lower_devices } = receiving_stack(request)?;
+    let workers = request.workers.len();
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { worker_count: workers, ..Sockets::default() };
     if uses_lower_devices {
@@ -82,10 +82,12 @@ pub(in crate::plane) fn receiving_stack(
     if request.is_own_device {
         return Ok(DeviceStack::resolve(request.link, &[])?);
     }
-    let (link, frame_match) = (request.link, request.frame_match);
+    let link = request.link;
+    let frame_match = request.frame_match;
     let stack =
         request.netns.run(|| usable_stack(link, &Netlink::open()?.links()?, &frame_match))??;
-    let (netns, bindings) = (request.netns.identity()?, &request.resources.xsk_bindings);
+    let netns = request.netns.identity()?;
+    let bindings = &request.resources.xsk_bindings;
     match stack.devices.iter().find(|device| bindings.is_in_use(netns, device.index)) {
         Some(device) => Err(IoBackendError::Shared(device.name.clone())),
         None => Ok(stack),
@@ -136,8 +138,10 @@ fn open_device(
     why: &BackendReason,
     sockets: &mut Sockets,
 ) -> Result<IoBackend, IoBackendError> {
-    let (rules, link) = (receiver.xdp_rules(&request.frame_match)?, &receiver.link);
-    let (is_auto, start) = (*why == BackendReason::Hardware, sockets.queues.len());
+    let rules = receiver.xdp_rules(&request.frame_match)?;
+    let link = &receiver.link;
+    let is_auto = *why == BackendReason::Hardware;
+    let start = sockets.queues.len();
     // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
     // deliver GSO packets, which AF_XDP loses.
     let allows_skb = !is_auto && link.kind.as_deref() != Some("veth");
@@ -162,8 +166,8 @@ fn open_device(
         let zero_copy_error = binder.bind(&bindings, sockets)?;
         let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
         start_redirect(&mut program.program, new_sockets, rules.as_deref())?;
-        (receiver.queue_counts, receiver.fallback_reason) =
-            (queue_counts, program.skb_reason.take().or(zero_copy_error));
+        receiver.queue_counts = queue_counts;
+        receiver.fallback_reason = program.skb_reason.take().or(zero_copy_error);
         Ok(fill_frames)
     });
     match result {

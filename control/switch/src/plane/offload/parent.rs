@@ -28,7 +28,8 @@ pub(super) fn attach_parent(
     let Some(device) = DeviceId::parent(link.index).filter(|_| link.is_ethernet) else {
         return Ok(None);
     };
-    let (programs, offload) = (context.programs, context.resources.offload());
+    let programs = context.programs;
+    let offload = context.resources.offload();
     let mut netlink = Netlink::open()?;
     let marker_dir = offload.record_dir().join(link.index.to_string());
     fs::create_dir_all(marker_dir.join(PARENT_MARKER))?;

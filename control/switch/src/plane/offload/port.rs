@@ -72,10 +72,12 @@ pub(super) fn attach(
         });
         port.offload.attachment = Some((open_count, result.ok().flatten()));
     }
-    let (id, device) = (port.id(), port.offload.attachment?.1?);
+    let id = port.id();
+    let device = port.offload.attachment?.1?;
     let counters =
         port.offload.counters.get_or_insert_with(|| port.counters.push_mut(Arc::default()).clone());
-    let (counters, generation) = (Arc::clone(counters), context.tables.port(id).generation);
+    let counters = Arc::clone(counters);
+    let generation = context.tables.port(id).generation;
     let is_open = !needs_workers(port);
     Some(offload::Device { port: id, generation, id: device, is_open, counters })
 }

@@ -16,9 +16,12 @@ pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> Opt
 }
 
 fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<u32, AttachError> {
-    let (name, netns) = (resources.offload().transit_name(), resources.netns()?);
-    let (mut host, mut private) = (Netlink::open()?, netns.within(Netlink::open)??);
-    let (outer_link, inner_link) = (host.link(&name)?, private.link(&name)?);
+    let name = resources.offload().transit_name();
+    let netns = resources.netns()?;
+    let mut host = Netlink::open()?;
+    let mut private = netns.within(Netlink::open)??;
+    let outer_link = host.link(&name)?;
+    let inner_link = private.link(&name)?;
     if outer_link.is_none() || inner_link.is_none() {
         outer_link.map(|link| host.delete(link.index)).transpose()?;
         inner_link.map(|link| private.delete(link.index)).transpose()?;

@@ -116,7 +116,8 @@ fn try_open(
     local: SocketAddr,
     queues: usize,
 ) -> Result<Vec<OwnedFd>, AttachError> {
-    let (netns, name) = (resources.netns()?, device_name(local.port()));
+    let netns = resources.netns()?;
+    let name = device_name(local.port());
     retain_vxlan_links(netns, |link| link.name == name)?;
     let mut netlink = netns.run(Netlink::open)??;
     if netlink.link(&name)?.is_none() {

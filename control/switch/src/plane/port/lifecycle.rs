@@ -330,7 +330,8 @@ fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
 }
 
 fn adopt_programs(port: &mut Port, plane: &Plane) -> Result<(), IoBackendError> {
-    let (id, netns) = (port.id(), port.spec.socket_netns(&plane.resources)?);
+    let id = port.id();
+    let netns = port.spec.socket_netns(&plane.resources)?;
     match (&mut port.device, port.spec.frame_match()) {
         (Device::Driven { link, drive, .. }, Some(frame_match)) => drive
             .adopt_programs(&OpenRequest::new(plane, id, &port.spec, &netns, link, frame_match)),

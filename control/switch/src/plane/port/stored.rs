@@ -63,7 +63,9 @@ impl Port {
         let device = self.claim_and_attach(plane);
         if device.is_none() {
             self.unstore_queues(plane);
-            self.spec.tunnels().into_iter().for_each(|tunnels| release_udp_ports(plane, tunnels));
+            for tunnels in self.spec.tunnels() {
+                release_udp_ports(plane, tunnels);
+            }
         }
         device
     }

@@ -79,7 +79,8 @@ impl<'a> UnderlayPort<'a> {
     /// Opens the ESP sockets if there are encrypted networks. After a failure, unencrypted networks keep
     /// working and the sockets are retried.
     pub(super) fn open_esp_sockets(&mut self) -> Result<(), WorkerError> {
-        let (id, workers) = (self.port.id(), self.plane.workers());
+        let id = self.port.id();
+        let workers = self.plane.workers();
         let tunnels = self.port.spec.tunnels().filter(|tunnels| tunnels.has_esp);
         let (Some(tunnels), Device::Driven { drive: IoBackend::Udp { esp, .. }, .. }) =
             (tunnels, &mut self.port.device)
@@ -164,7 +165,8 @@ impl<'a> UnderlayPort<'a> {
         &mut self,
         open: impl FnOnce(&OpenRequest<'_>) -> Result<OpenedBackend, IoBackendError>,
     ) -> Result<(), WorkerError> {
-        let (port, plane) = (&mut *self.port, self.plane);
+        let port = &mut *self.port;
+        let plane = self.plane;
         let Device::Driven { link, .. } = &port.device else { return Ok(()) };
         let Some(frame_match) = port.spec.frame_match() else { return Ok(()) };
         let netns = port.spec.socket_netns(&plane.resources).map_err(IoBackendError::from);
@@ -189,7 +191,8 @@ impl<'a> UnderlayPort<'a> {
 
     fn record_xdp_failure(&mut self, error: &IoBackendError) {
         let Some(failure) = self.xdp_failure() else { return };
-        let (reason, last_attempt) = (error.to_string(), Instant::now());
+        let reason = error.to_string();
+        let last_attempt = Instant::now();
         if failure.as_ref().is_none_or(|previous| previous.reason != reason) {
             tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
         }

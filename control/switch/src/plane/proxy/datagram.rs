@@ -32,8 +32,10 @@ pub(super) fn enable_packet_info(socket: &OwnedFd) -> io::Result<()> {
 }
 
 pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
-    let (mut iovecs, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
-    let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+    let mut iovecs = [IoSliceMut::new(bytes)];
+    let mut control = nix::cmsg_space!(in6_pktinfo);
+    let fd = socket.as_raw_fd();
+    let flags = MsgFlags::empty();
     let message = recvmsg::<SockaddrStorage>(fd, &mut iovecs, Some(&mut control), flags)?;
     let local = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
@@ -63,6 +65,7 @@ pub(super) fn send(socket: &OwnedFd, bytes: &[u8], client: Client) -> io::Result
         }
         None => None,
     };
-    let (parts, to) = ([IoSlice::new(bytes)], SockaddrStorage::from(client.remote));
+    let parts = [IoSlice::new(bytes)];
+    let to = SockaddrStorage::from(client.remote);
     Ok(sendmsg(socket.as_raw_fd(), &parts, control.as_slice(), MsgFlags::empty(), Some(&to))?)
 }

@@ -327,7 +327,8 @@ impl Action {
             vec![load_immediate(REG_1, &octets(*to)), numeric_expr("nat", &nat_attrs)]
         };
         let with_port_range = |ports: &RangeInclusive<u16>, nat| {
-            let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
+            let first = ports.start().to_be_bytes();
+            let last = ports.end().to_be_bytes();
             vec![load_immediate(REG_1, &first), load_immediate(REG_2, &last), nat]
         };
         // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
