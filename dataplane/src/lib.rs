@@ -23,6 +23,8 @@
 //! | `socket_activation.rs` | takes the descriptors of systemd's store, and borrows its other ones | each is either taken, once, or stays open |
 //! | `sigsys.rs` | the SIGSYS handler | it is async-signal-safe |
 //! | `alloc.rs` | counts allocations | it delegates every call to the system allocator |
+//!
+//! This crate is meant for other programs too: implement [`pipeline::Pipeline`], and run it on [`port`]s in [`worker`]s. [`flows`] and [`columns`] are only for heddle.
 #![deny(unsafe_code)]
 
 pub mod aead;

@@ -2,6 +2,8 @@
 //! which new code should use. `tests/released` lists what has to stay.
 #![allow(missing_docs)]
 
+mod methods;
+
 pub use netdev::{self as device, sockopt};
 
 #[cfg(not(loom))]

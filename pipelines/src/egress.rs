@@ -45,7 +45,7 @@ pub(crate) fn fits_mtu(mtu: u16, packet: &Packet) -> bool {
 pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let Role::Tunnel(tunnel) = &port.role else { return port.mtu };
-    let mtu = tunnel.clear_mtu.filter(|_| !port.role.seals(segment)).unwrap_or(port.mtu);
+    let mtu = tunnel.clear_mtu.filter(|_| !port.role.encrypts(segment)).unwrap_or(port.mtu);
     let tags_len = u16::try_from(l3 - ethernet::HEADER_LEN).unwrap_or(u16::MAX);
     Mtu::new(mtu.bytes().saturating_sub(tags_len)).unwrap_or(Mtu::LEAST)
 }

@@ -24,6 +24,8 @@
 //! | [`tables`] | the configured snapshot, the FDB, conntrack, security associations |
 //! | [`packet`] | parsing, header access and rewriting |
 //! | [`drops`] | drop reasons and their hints |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 pub mod acl;

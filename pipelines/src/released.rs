@@ -2,6 +2,8 @@
 //! which new code should use. `tests/released` lists what has to stay.
 #![allow(missing_docs)]
 
+mod methods;
+
 pub mod address {
     pub use crate::packet::address::{Address, is_unspecified};
     pub use crate::tables::maps::{Neighbor, Neighbors, Peers, Vnis};

@@ -94,7 +94,7 @@ const HOST_STAGE: Stage = Stage {
 
 /// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
 const ACL_STAGE: Stage = Stage {
-    prefilter: |_, from| Selection::all_if(from.is_ruled()),
+    prefilter: |_, from| Selection::all_if(from.has_policy()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, pair| pair.has_policy(tables),
     prevents_service_flows: |_, tables, pair| pair.has_policy(tables),

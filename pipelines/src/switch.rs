@@ -83,7 +83,7 @@ impl Switch {
     }
 
     /// Attaches or removes the tracer.
-    pub fn follow(&mut self, tracer: Option<Tracer>) {
+    pub fn set_tracer(&mut self, tracer: Option<Tracer>) {
         self.change_observers(|observers| observers.teller = tracer);
     }
 
@@ -150,7 +150,7 @@ impl Switch {
         mut batch: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
-        let has_sas = self.tables.current().opens(port);
+        let has_sas = self.tables.current().may_decrypt(port);
         loop {
             let (run, refusal) = if has_sas { self.decrypt::<T>(batch) } else { (batch, None) };
             self.decide_cleartext::<T>(has_offload.then_some(port), run, verdicts);
@@ -255,7 +255,7 @@ fn run_slow_path<'t, T: Trace>(
     let mut addresses = std::mem::take(&mut state.addresses);
     addresses.clear();
     addresses.extend(batch.iter_mut().map(|packet| {
-        if origin.follow(tables, packet) {
+        if origin.advance(tables, packet) {
             classify::classify(state, tables, &origin, packet)
         } else {
             classify::classify_inside(state, tables, &origin, packet)
@@ -268,7 +268,7 @@ fn run_slow_path<'t, T: Trace>(
     let uses_cache =
         !T::ON && needs_conntrack && cache::should_use_cache(state, &origin, batch.len());
     let has_hints =
-        needs_conntrack && !uses_cache && origin.services.is_some() && !origin.has_turned();
+        needs_conntrack && !uses_cache && origin.services.is_some() && !origin.has_several_ports();
     if has_hints {
         nat::prefetch(state, &origin, batch, &addresses);
     }
@@ -293,23 +293,23 @@ fn decide_each<'t, T: Trace, const CACHED: bool>(
     (batch, addresses, has_hints): ParsedBatch<'_>,
     verdicts: &mut Vec<Verdict>,
 ) {
-    let has_mixed_origins = origin.has_turned();
+    let has_mixed_origins = origin.has_several_ports();
     let packets = batch.iter_mut().zip(addresses).enumerate();
     verdicts.extend(packets.map(|(index, (packet, &addresses))| {
         if has_mixed_origins {
-            origin.follow(tables, packet);
+            origin.advance(tables, packet);
         }
         if has_hints {
             state.hint = state.hints[index];
         }
-        state.watched::<T>(|observers, now| observers.enter(packet, origin.id, now));
+        state.notify_observers::<T>(|observers, now| observers.enter(packet, origin.id, now));
         let step = if CACHED {
             walk::cached::process(state, tables, origin, addresses, packet)
         } else {
             walk::process::<T>(state, tables, origin, addresses, packet)
         };
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = step;
-        state.watched::<T>(|observers, _| observers.decided(verdict));
+        state.notify_observers::<T>(|observers, _| observers.decided(verdict));
         verdict
     }));
 }
@@ -369,7 +369,7 @@ impl Pipeline for Switch {
         let state = &mut self.state;
         let tables = &**self.tables.current();
         let step = walk::emit::<T>(state, tables, egress, packet);
-        state.watched::<T>(|observers, now| observers.emitted(egress, step, packet, now));
+        state.notify_observers::<T>(|observers, now| observers.emitted(egress, step, packet, now));
         step
     }
 
@@ -425,18 +425,18 @@ impl Pipeline for Switch {
     }
 
     fn lost<T: Trace>(&mut self, reason: Reason, packet: &Packet) {
-        self.state.watched::<T>(|observers, now| observers.lost(reason, packet, now));
+        self.state.notify_observers::<T>(|observers, now| observers.lost(reason, packet, now));
     }
 
     #[inline(always)]
     fn copies(&self, flood: (SegmentId, List)) -> usize {
-        self.tables.current().ways(flood)
+        self.tables.current().max_egress_ports(flood)
     }
 
     #[inline(always)]
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress> {
         let tables = self.tables.current();
-        let port = tables.way(flood, index)?;
+        let port = tables.egress_port(flood, index)?;
         let segment = flood.0;
         bridge::reaches(tables, port, packet).then_some(Egress { port, segment })
     }

@@ -41,7 +41,7 @@ impl Api {
         let mut last_request = None;
         let mut repeats = 0;
         for _ in 0..MAX_ALLOC_REQUESTS {
-            let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
+            let Some(request) = self.daemon.borrow().required_allocation(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
             // A concurrent API call may use up a granted allocation, so the request is repeated, at most `MAX_ALLOC_RETRIES` times in a
             // row.
@@ -52,7 +52,7 @@ impl Api {
             let is_auto_port = matches!(request, AllocRequest::Publish { port: None, .. });
             if let Grant::Port { protocol, port, .. } = self.grant_or_error(request).await?
                 && is_auto_port
-                && let port = self.daemon.borrow().outside_ranges(protocol, port)
+                && let port = self.daemon.borrow().automatic_port(protocol, port)
                 && let Some(published) = publish(body, protocol, port)
             {
                 *body = published;
@@ -75,10 +75,10 @@ impl Api {
     /// Removes a network through the cluster's managers. Returns false if the network does not belong to the cluster.
     pub(crate) async fn remove_cluster_network(&self, name: &str) -> Result<bool, ApiResponse> {
         self.daemon.borrow().authorize_network_removal(name)?;
-        let local_blocks = self.daemon.borrow_mut().give_up(name)?;
+        let local_blocks = self.daemon.borrow_mut().leave_cluster_network(name)?;
         let Some(local_blocks) = local_blocks else { return Ok(false) };
         for block in local_blocks {
-            let release_request = self.daemon.borrow_mut().give_back(block);
+            let release_request = self.daemon.borrow_mut().release_block(block);
             self.grant_or_error(release_request).await?;
         }
         let start = Instant::now();
@@ -124,17 +124,19 @@ impl Api {
     /// Requests an allocation from the cluster's managers, and applies it locally. No `RefCell` borrow of the daemon is held across the
     /// await.
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
-        let pending_grant = self.daemon.borrow().wait();
+        let pending_grant = self.daemon.borrow().register_allocation();
         let reply = self.daemon.borrow().cluster().ask(request);
         let thread_exited = || GrantError::Unanswered("the cluster thread has exited".to_owned());
         let grant = reply.await.unwrap_or_else(|_| Err(thread_exited()))?;
-        self.daemon.borrow_mut().take(grant.clone(), &pending_grant);
+        self.daemon.borrow_mut().apply_grant(grant.clone(), &pending_grant);
         Ok(grant)
     }
 
     pub(crate) fn grant_error(&self, error: &GrantError) -> ApiResponse {
         match error {
-            GrantError::Refused(error) => ApiResponse::conflict(self.daemon.borrow().reason(error)),
+            GrantError::Refused(error) => {
+                ApiResponse::conflict(self.daemon.borrow().refusal_message(error))
+            }
             GrantError::Unanswered(reason) => {
                 ApiResponse::error(StatusCode::SERVICE_UNAVAILABLE, reason)
             }

@@ -188,14 +188,14 @@ impl Api {
 
     fn cluster_settings(&self) -> Result<ClusterSettings, Error> {
         let daemon = self.daemon.borrow();
-        let view = daemon.known_of_cluster();
+        let view = daemon.cluster_view();
         if view.members.is_empty() { Err(Error::Alone) } else { Ok(view.settings()) }
     }
 
     async fn configure_cluster(&self, change: SettingsChange) -> Reply {
         let mut settings = self.cluster_settings()?;
         settings.managers_only = change.managers_only;
-        let members = self.daemon.borrow().known_of_cluster().members.clone();
+        let members = self.daemon.borrow().cluster_view().members.clone();
         if let Some(old) = members.values().find(|member| member.version < SETTINGS_VERSION) {
             return Err(ApiResponse::conflict(format!(
                 "`{}` runs an older heddle, which does not support this setting: upgrade it first",
@@ -240,7 +240,7 @@ impl Api {
 
     /// Waits until the daemon sees that this host has joined or left. The change is already committed, so a timeout is not an error.
     async fn wait_for_membership(&self, is_member: bool) {
-        let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
+        let is_pending = || self.daemon.borrow().cluster_view().members.is_empty() == is_member;
         wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;
     }
 
@@ -248,7 +248,7 @@ impl Api {
     async fn wait_for_vote(&self, deadline: Instant) -> Result<(), ApiResponse> {
         let is_pending = || {
             let daemon = self.daemon.borrow();
-            let view = daemon.known_of_cluster();
+            let view = daemon.cluster_view();
             view.members.iter().any(|(host, member)| {
                 member.fingerprint == daemon.fingerprint()
                     && member.role == Manager
@@ -264,7 +264,7 @@ impl Api {
 
     fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
         let message = "a cluster needs an [underlay] with an address that other hosts can reach";
-        let node_info = self.daemon.borrow().introduction();
+        let node_info = self.daemon.borrow().node_info();
         node_info.ok_or_else(|| ApiResponse::conflict(message))
     }
 }

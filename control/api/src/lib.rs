@@ -22,6 +22,8 @@
 //! Requests are handled on the control thread, between its other work; each borrows the [`Daemon`]
 //! once, without waiting. Unread output waits in the client's own task, so a slow client blocks
 //! only itself, and for at most [`CLIENT_TIMEOUT`].
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod allocation;

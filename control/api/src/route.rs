@@ -143,7 +143,7 @@ impl Api {
             (&Method::GET, Target::Doctor) => self.doctor_input().await,
             (&Method::POST, Target::Doctor) => Ok(self.probe_paths().await),
             (&Method::GET, Target::Secrets) => {
-                Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().ways())))
+                Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().peer_paths())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
             (&Method::POST, Target::MigrateNetworks) => self.migrate_networks(),
@@ -281,7 +281,11 @@ fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 
 fn stop_daemon(daemon: &Daemon, body: Value) -> Reply {
     let Stop { detach } = body::parse(body)?;
-    daemon.ending().wish(if detach { ShutdownMode::Detach } else { ShutdownMode::Leave });
+    daemon.shutdown_signal().request(if detach {
+        ShutdownMode::Detach
+    } else {
+        ShutdownMode::Leave
+    });
     Ok(ApiResponse::with_json(StatusCode::ACCEPTED, json!({ "detach": detach })))
 }
 

@@ -191,7 +191,7 @@ fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPo
         if service.spec.is_container_port() {
             for target in service.targets() {
                 if let Some(endpoint) =
-                    model.resident(service.segment, target).and_then(|owner| owner.endpoint)
+                    model.address_owner(service.segment, target).and_then(|owner| owner.endpoint)
                 {
                     container_ports
                         .entry(endpoint.spec.name.clone())

@@ -183,7 +183,7 @@ impl Api {
                 // Another manager's watcher has already changed the service.
                 Err(GrantError::Refused(AllocError::NotHeld)) => response.complete = false,
                 Err(GrantError::Refused(reason)) => {
-                    response.errors.insert(name, self.daemon.borrow().reason(&reason));
+                    response.errors.insert(name, self.daemon.borrow().refusal_message(&reason));
                 }
                 Err(error) => return Err(self.grant_error(&error)),
             }

@@ -160,10 +160,10 @@ fn malformed_http_gets_400_and_the_server_continues() {
 #[test]
 fn stop_request_triggers_shutdown() {
     with_server(CONFIG, async |client, daemon| {
-        let shutdown = daemon.borrow().ending();
+        let shutdown = daemon.borrow().shutdown_signal();
         let (status, body) = client.call("POST /v1/stop", r#"{"detach": true}"#).await;
         assert_eq!((status, body), (202, json!({ "detach": true })));
-        assert_eq!(shutdown.wished().await, ShutdownMode::Detach);
+        assert_eq!(shutdown.requested().await, ShutdownMode::Detach);
     });
 }
 

@@ -73,7 +73,7 @@ fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, A
         let (producer, ring) = RingBuffer::new(RING_CAPACITY);
         let tracer = Tracer::new(filter, producer);
         worker
-            .ask(move |worker| worker.engine().pipeline().follow(Some(tracer)))
+            .ask(move |worker| worker.engine().pipeline().set_tracer(Some(tracer)))
             .map_err(ApiResponse::internal)?;
         Ok(RingReader { worker: worker.id().0, ring, current_packet: Vec::new() })
     });

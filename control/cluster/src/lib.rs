@@ -19,6 +19,8 @@
 //! | `simulation`, `sync_simulation` | tests: seeded simulations of Raft and IPAM, and of record sync |
 //!
 //! Hosts of two versions interoperate during an upgrade; see [`state::version`].
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod epoch;

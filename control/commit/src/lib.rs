@@ -1,5 +1,7 @@
 //! The git commit for `heddle --version`. This is a macro, because a build script's output would
 //! recompile its package's library after every commit.
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 use std::path::Path;

@@ -26,6 +26,8 @@
 //!
 //! Serde's derives are not used for this: `Deserialize` stops at the first error and has no
 //! positions, and keys don't match fields (one list of subnets is four keys).
+//!
+//! Other programs are meant to read configurations with [`ConfigFile`].
 #![forbid(unsafe_code)]
 
 pub mod container;

@@ -193,7 +193,10 @@ impl Daemon {
 
     /// Removes a cluster-wide network from this host. Returns the address blocks to release, or `None` for a
     /// local network. Like [`remove`](Self::remove), it fails if the network is in use.
-    pub fn give_up(&mut self, name: &str) -> Result<Option<Vec<AddressBlock>>, Error> {
+    pub fn leave_cluster_network(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<Vec<AddressBlock>>, Error> {
         if !self.cluster.shared().check_network_removal(self.local.model(), name)? {
             return Ok(None);
         }

@@ -52,7 +52,7 @@ impl Daemon {
     }
 
     /// The signal for shutdown requests.
-    pub fn ending(&self) -> Rc<ShutdownSignal> {
+    pub fn shutdown_signal(&self) -> Rc<ShutdownSignal> {
         Rc::clone(&self.local.shutdown)
     }
 
@@ -64,7 +64,7 @@ impl Daemon {
 
     /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
     /// It fails when a worker is gone or stuck.
-    pub fn look_after(&mut self) -> Result<(), SwitchError> {
+    pub fn reconcile_devices(&mut self) -> Result<(), SwitchError> {
         self.local.reconcile_devices(&mut self.cluster.state)?;
         let found = self.underlay_override();
         if let Some(new) = found.as_ref().filter(|_| found != self.logged_override) {
@@ -94,14 +94,14 @@ impl Daemon {
         self.local.keys.thread.status()
     }
 
-    /// Takes the channel on which the key exchange sends negotiated SAs, to be passed to [`agree`](Self::agree). Later calls return `None`.
-    pub fn agreements(&mut self) -> Option<UnboundedReceiver<Batch>> {
+    /// Takes the channel on which the key exchange sends negotiated SAs, to be passed to [`install_negotiated_sas`](Self::install_negotiated_sas). Later calls return `None`.
+    pub fn take_sa_receiver(&mut self) -> Option<UnboundedReceiver<Batch>> {
         self.local.keys.sa_batches.take()
     }
 
     /// Installs and removes negotiated SAs in the switch. It fails when a worker is gone or stuck.
-    pub fn agree(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
-        self.switch_mut().agree(batches)
+    pub fn install_negotiated_sas(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
+        self.switch_mut().install_negotiated_sas(batches)
     }
 
     /// Reports the SAs' traffic counters, which trigger rekeying. Call it every few seconds.
@@ -131,8 +131,8 @@ impl Daemon {
 impl Daemon {
     /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also returns the SAs, whose sequence
     /// numbers are sent later. This closes the exclusive resources; to reopen them, also after an error, the caller must roll back with
-    /// [`stay`](Self::stay).
-    pub fn bequeath(
+    /// [`abort_hot_restart`](Self::abort_hot_restart).
+    pub fn export_handoff(
         &mut self,
         sa_batches: &mut UnboundedReceiver<Batch>,
         files: &mut FdList,
@@ -141,13 +141,13 @@ impl Daemon {
     }
 
     /// Rolls back a hot restart in the old process.
-    pub fn stay(&mut self) -> Result<(), Error> {
+    pub fn abort_hot_restart(&mut self) -> Result<(), Error> {
         self.state_transfer().roll_back()
     }
 
     /// Completes a hot restart after the old process has exited: acquires its exclusive resources
     /// and removes stale devices. Every step is attempted, and the first failure is returned.
-    pub fn settle_in(&mut self) -> Result<(), Error> {
+    pub fn complete_hot_restart(&mut self) -> Result<(), Error> {
         self.state_transfer().finish_takeover()
     }
 
@@ -164,22 +164,22 @@ impl Daemon {
     }
 
     /// The most recent convergence times, newest first: how long after its creation each new remote endpoint was reachable from this host.
-    pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
+    pub fn convergence_times(&self) -> impl Iterator<Item = Duration> {
         self.cluster.state.probes.convergence_times.iter().copied()
     }
 
     /// The number of new endpoints on live hosts that this host's reachability probes failed to reach in time.
-    pub fn unreached_in_cluster(&self) -> u64 {
+    pub fn unreachable_endpoint_count(&self) -> u64 {
         self.cluster.state.probes.timeout_count
     }
 
-    /// When the next reachability probe for a new remote endpoint is due; call [`greet`](Self::greet) then.
-    pub fn next_greeting(&self) -> Option<Instant> {
+    /// When the next reachability probe for a new remote endpoint is due; call [`run_reachability_probes`](Self::run_reachability_probes) then.
+    pub fn next_reachability_probe(&self) -> Option<Instant> {
         self.cluster.state.probes.next_send
     }
 
     /// Handles received reachability probes and replies, and sends the probes for new remote endpoints that are due.
-    pub fn greet(&mut self, now: Instant) {
+    pub fn run_reachability_probes(&mut self, now: Instant) {
         for (reply, mac) in self.cluster.poll_probes(&mut self.local, now) {
             self.path_probes.on_reply(&self.local.switch, &reply, mac);
         }
@@ -191,7 +191,7 @@ impl Daemon {
     }
 
     /// The latest cluster view (members, networks and services) from the managers; empty outside a cluster.
-    pub fn known_of_cluster(&self) -> &View {
+    pub fn cluster_view(&self) -> &View {
         &self.cluster.shared().view
     }
 
@@ -202,33 +202,33 @@ impl Daemon {
     }
 
     /// The number of gossip datagrams that failed authentication or parsing.
-    pub fn refused_by_cluster(&self) -> u64 {
+    pub fn rejected_gossip_count(&self) -> u64 {
         self.cluster.state.rejected_datagrams
     }
 
-    /// Takes the receiver of the events for [`follow_cluster`](Self::follow_cluster). Later calls
+    /// Takes the receiver of the events for [`apply_cluster_events`](Self::apply_cluster_events). Later calls
     /// return `None`.
-    pub fn news_of_cluster(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
+    pub fn take_cluster_events(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
         self.cluster.events.take()
     }
 
     /// Reports this host's current address and protocol version to the managers.
-    pub fn introduce(&self) {
+    pub fn report_node_info(&self) {
         self.cluster.state.report_node_info(&self.local)
     }
 
     /// This host's name and addresses for the cluster; `None` without an underlay address.
-    pub fn introduction(&self) -> Option<NodeInfo> {
+    pub fn node_info(&self) -> Option<NodeInfo> {
         cluster::state::node_info(&self.local)
     }
 
     /// Applies cluster events. A batch of events causes one table update.
-    pub fn follow_cluster(&mut self, events: impl IntoIterator<Item = ClusterEvent>) {
+    pub fn apply_cluster_events(&mut self, events: impl IntoIterator<Item = ClusterEvent>) {
         self.cluster.apply_events(&mut self.local, events);
-        self.greet(Instant::now());
+        self.run_reachability_probes(Instant::now());
     }
 
-    /// The time at which to call [`follow_cluster`](Self::follow_cluster) again, to continue removing services that the cluster has
+    /// The time at which to call [`apply_cluster_events`](Self::apply_cluster_events) again, to continue removing services that the cluster has
     /// withdrawn; `None` if no removal is in progress.
     pub fn next_service_removal(&self) -> Option<Instant> {
         self.cluster.next_service_removal()
@@ -236,7 +236,7 @@ impl Daemon {
 
     /// Periodic cluster work: probes tunnels, expires grace periods, reconciles networks and
     /// allocations, and retries rejected records. Call it once a second.
-    pub fn fit_in(&mut self) {
+    pub fn maintain_cluster(&mut self) {
         self.cluster.tick(&mut self.local)
     }
 
@@ -247,8 +247,8 @@ impl Daemon {
 
     /// Applies the local health check results, and publishes them to other hosts.
     /// It fails when a worker is gone or stuck.
-    pub fn examine(&mut self) -> Result<(), SwitchError> {
-        if self.local.switch.examine()? {
+    pub fn apply_health_checks(&mut self) -> Result<(), SwitchError> {
+        if self.local.switch.apply_health_checks()? {
             self.cluster.state.publish_records(&self.local);
         }
         Ok(())
@@ -256,7 +256,7 @@ impl Daemon {
 
     /// The port for `published = "auto"`. It is `chosen`, the managers' choice, unless a published port range covers that; then it is the
     /// next free port, which the caller must still allocate.
-    pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
+    pub fn automatic_port(&self, protocol: u8, chosen: u16) -> u16 {
         cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
     }
 
@@ -302,7 +302,7 @@ impl Daemon {
 
     /// The allocation that the managers must grant before the object in `body` can be created, if
     /// any.
-    pub fn needs(&self, kind: Kind, body: &Value) -> Option<AllocRequest> {
+    pub fn required_allocation(&self, kind: Kind, body: &Value) -> Option<AllocRequest> {
         self.cluster.state.missing_allocation(&self.local, kind, body)
     }
 
@@ -327,22 +327,22 @@ impl Daemon {
     }
 
     /// Registers an allocation request that is about to be sent to the managers.
-    pub fn wait(&self) -> PendingGrant {
+    pub fn register_allocation(&self) -> PendingGrant {
         self.cluster.state.begin_grant_wait()
     }
 
     /// Applies a grant from the managers, so that the next change can use it.
-    pub fn take(&mut self, grant: Grant, pending: &PendingGrant) {
+    pub fn apply_grant(&mut self, grant: Grant, pending: &PendingGrant) {
         self.cluster.state.apply_grant(&mut self.local, grant, pending)
     }
 
     /// The message for a refused allocation, with host names in place of IDs.
-    pub fn reason(&self, refusal: &AllocError) -> String {
+    pub fn refusal_message(&self, refusal: &AllocError) -> String {
         self.cluster.shared().refusal_message(refusal)
     }
 
     /// Stops assigning addresses from a block, and returns the request that releases the block to the managers.
-    pub fn give_back(&mut self, block: AddressBlock) -> AllocRequest {
+    pub fn release_block(&mut self, block: AddressBlock) -> AllocRequest {
         self.cluster.state.release_block(block)
     }
 
@@ -357,7 +357,7 @@ impl Daemon {
     }
 
     /// The cluster networks that this host has not joined.
-    pub fn networks_elsewhere(&self) -> Vec<config::Network> {
+    pub fn unjoined_networks(&self) -> Vec<config::Network> {
         self.cluster.shared().unjoined_networks(self.local.model())
     }
 

@@ -81,7 +81,7 @@ impl KeyExchange {
     }
 
     pub(crate) fn report_usage(&self, switch: &Switch) {
-        let usage: Vec<_> = switch.ways().usage().collect();
+        let usage: Vec<_> = switch.peer_paths().usage().collect();
         if !usage.is_empty() {
             self.thread.used(usage);
         }

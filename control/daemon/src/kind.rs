@@ -203,7 +203,7 @@ pub(crate) fn is_remote_change(change: &Change) -> bool {
     match change {
         Change::ServiceAdded(service) | Change::ServiceRemoved(service) => is_remote(service),
         Change::ServiceChanged { old, new } => is_remote(old) && is_remote(new),
-        change => change.is_of_remote(),
+        change => change.concerns_remote(),
     }
 }
 

@@ -26,6 +26,8 @@
 //! | [`plugin_data`] | the records that API clients share within a network |
 //! | `guests` | DHCP, router advertisements and migration for virtual machines |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod attachments;

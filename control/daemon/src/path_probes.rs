@@ -35,7 +35,7 @@ impl PathProbes {
             frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
             Ok(())
         });
-        switch.plane.say(frames);
+        switch.plane.send_from_host_stack(frames);
         if is_running {
             return None;
         }

@@ -128,7 +128,7 @@ impl LocalState {
         &mut self,
         cluster: &mut impl ClusterHooks,
     ) -> Result<(), SwitchError> {
-        let result = if self.switch.look_after()? {
+        let result = if self.switch.reconcile_devices()? {
             self.replan(cluster)
         } else if self.may_underlay_move() {
             self.follow_underlay(cluster)
@@ -177,8 +177,8 @@ impl LocalState {
             self.switch.manual = old_static_sas;
             return Err(error);
         }
-        self.switch.renew_way_out();
-        let result = self.switch.secure();
+        self.switch.reapply_host_rules();
+        let result = self.switch.install_static_sas();
         self.exit_on_error(result)?;
         self.file = file;
         self.objects = objects;
@@ -190,7 +190,7 @@ impl LocalState {
     /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored, so the next start applies it.
     pub(crate) fn exit_on_error<T>(&self, result: Result<T, SwitchError>) -> Result<T, Error> {
         result.map_err(|error| {
-            self.shutdown.wish(ShutdownMode::Failed);
+            self.shutdown.request(ShutdownMode::Failed);
             Error::Switch(error)
         })
     }

@@ -26,13 +26,13 @@ pub enum ShutdownMode {
 
 impl ShutdownSignal {
     /// Requests a shutdown. The mode of the first request applies.
-    pub fn wish(&self, mode: ShutdownMode) {
+    pub fn request(&self, mode: ShutdownMode) {
         self.mode.set(self.mode.get().or(Some(mode)));
         self.request_signal.notify_one();
     }
 
     /// Waits for a shutdown request. Only one task may wait at a time.
-    pub async fn wished(&self) -> ShutdownMode {
+    pub async fn requested(&self) -> ShutdownMode {
         loop {
             if let Some(mode) = self.mode.get() {
                 return mode;

@@ -38,7 +38,7 @@ impl Daemon {
 
     /// Starts the daemon from the old process's state in a hot restart, with the workers paused. Also returns the inherited SAs in their
     /// original order. An SA cannot encrypt until it is given the old process's sequence number.
-    pub fn succeed(
+    pub fn start_from_handoff(
         path: &Path,
         mut state: HandoffState,
         files: &mut FdList,
@@ -54,7 +54,7 @@ impl Daemon {
     fn open_gate(&mut self) -> Result<(), Error> {
         self.cluster.await_records(&mut self.local);
         let early_sas = self.local.keys.take_early_sas();
-        self.local.switch.agree(early_sas).map_err(Error::Switch)?;
+        self.local.switch.install_negotiated_sas(early_sas).map_err(Error::Switch)?;
         self.local.switch.open_gate().map_err(Error::Switch)
     }
 
@@ -66,7 +66,7 @@ impl Daemon {
         files: &mut FdList,
     ) -> Result<Self, Error> {
         let mut file = ConfigFile::load(path)?;
-        for settings in inherited.settings {
+        if let Some(settings) = inherited.settings {
             settings.apply_to(&mut file.config.host);
         }
         let config = &file.config;
@@ -83,7 +83,7 @@ impl Daemon {
         let mut switch = Switch::start(config, plane).map_err(Error::Switch)?;
         switch.close_gate();
         let workers = switch.cores().len();
-        let is_cold_start = !switch.plane.is_heir();
+        let is_cold_start = !switch.plane.is_taking_over();
         switch.manual = StaticSa::load(config, workers)?;
         switch.host_network.routes_swarm_subnets = file.routes_swarm_subnets;
         switch.host_network.last_drop_is_policy = file.last_drop_is_policy;
@@ -96,7 +96,7 @@ impl Daemon {
                 switch.instance(),
             );
         }
-        switch.remember(sas, &inherited.mtus);
+        switch.restore_peer_state(sas, &inherited.mtus);
         let identity = Identity::open(&config.host.state)?;
         let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;
         // In a hot restart, the old process would receive the packets of new SAs.
@@ -118,8 +118,8 @@ impl Daemon {
         cluster.mark_member_peers(&mut local);
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
-        local.switch.forget_vectors();
-        local.switch.keep_out(&inherited.failing).map_err(Error::Switch)?;
+        local.switch.discard_inherited_ivs();
+        local.switch.restore_failing_backends(&inherited.failing).map_err(Error::Switch)?;
         let config_path = path.to_owned();
         let path_probes = Default::default();
         Ok(Self {

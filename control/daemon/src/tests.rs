@@ -46,7 +46,7 @@ impl TestDaemon {
         let path = directory.path().join("heddle.toml");
         let mut daemon = Daemon::start_from(&path, state, &[], &mut FdList::default()).unwrap();
         // The state directory has no node credentials, so the daemon would ignore an inherited view.
-        daemon.cluster.set_view_for_test(self.daemon.known_of_cluster().clone());
+        daemon.cluster.set_view_for_test(self.daemon.cluster_view().clone());
         Self { daemon, directory }
     }
 
@@ -101,8 +101,12 @@ impl TestDaemon {
     /// Applies the result of a health check of a local endpoint.
     pub(crate) fn report_health(&mut self, service: &str, endpoint: &str, is_up: bool) {
         let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        self.daemon.switch().tell(service, &BackendTarget::Endpoint(endpoint.to_owned()), result);
-        self.daemon.examine().unwrap();
+        self.daemon.switch().inject_result(
+            service,
+            &BackendTarget::Endpoint(endpoint.to_owned()),
+            result,
+        );
+        self.daemon.apply_health_checks().unwrap();
     }
 
     pub(crate) fn resync(&mut self) {

@@ -24,7 +24,7 @@ pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut
         header.source = sender.mac;
     }
     let find_neighbor =
-        || model.resident(sender.segment, &BackendTarget::Address(destination, None));
+        || model.address_owner(sender.segment, &BackendTarget::Address(destination, None));
     let gateway_mac = || Some(model.networks.get(&sender.spec.network)?.gateway_mac);
     let is_broadcast = sender.addresses.iter().any(|prefix| prefix.broadcast() == destination);
     let mac = group_mac(destination, is_broadcast)

@@ -10,6 +10,8 @@
 //!
 //! The recording side, which runs in the workers, is `pipelines::observe`. The advice that `explain`
 //! gives for each drop reason is in `pipelines` too.
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod addresses;

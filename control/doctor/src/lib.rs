@@ -12,6 +12,8 @@
 //! | `spoofing`, `docker_networks` | endpoints whose packets anti-spoofing drops; separate Docker networks with one subnet |
 //! | `swarm_networks` | a swarm's networks that heddle does not serve, and the host's routes to the others |
 //! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod docker;

@@ -309,10 +309,10 @@ pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
 pub fn plan_file(mut file: ConfigFile) -> Result<Model, Vec<PlanError>> {
     file.config.underlay = file.config.underlay.map(|underlay| choose(&underlay, None, None));
     let (mut desired, mut skipped) = Desired::of_file(&file, &[], &GuestStates::default(), None);
-    desired.lead_out(&file.config.outside, &mut skipped);
-    desired.leave_out(base::host_listeners::ports());
+    desired.add_host_links(&file.config.outside, &mut skipped);
+    desired.exclude_ports(base::host_listeners::ports());
     let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
-    Ok(Inventory::default().plan_over(&desired, &link, Duration::ZERO)?.next.model().clone())
+    Ok(Inventory::default().plan_with_link(&desired, &link, Duration::ZERO)?.next.model().clone())
 }
 
 fn peers_of(config: &Config, model: &Model) -> Vec<Peer> {

@@ -14,6 +14,8 @@
 //! | `stale` | conntrack entries that a change has outdated |
 //! | `record` | the state that is kept across restarts |
 //! | `host` | applies and maintains all of these |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 mod cleanup;

@@ -1,5 +1,7 @@
 //! Released items that heddle no longer uses. `tests/released` lists what has to stay.
 
+mod methods;
+
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 

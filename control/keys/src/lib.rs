@@ -43,6 +43,8 @@
 //! | `secret` | HKDF over the TLS exporter |
 //! | `keyring` | the state machine; a property test runs two over a lossy network, with restarts |
 //! | `thread` | sockets and timers |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "fuzzing"))]

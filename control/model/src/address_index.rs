@@ -94,7 +94,11 @@ impl AddressIndex {
 impl Model {
     /// The endpoint that `target` refers to in a segment. A local endpoint wins over remotes of the
     /// same name.
-    pub fn resident(&self, segment: SegmentId, target: &BackendTarget) -> Option<EndpointRef<'_>> {
+    pub fn address_owner(
+        &self,
+        segment: SegmentId,
+        target: &BackendTarget,
+    ) -> Option<EndpointRef<'_>> {
         match target {
             BackendTarget::Endpoint(name) => {
                 let local = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
@@ -118,7 +122,7 @@ impl Model {
         target: &BackendTarget,
         (is_ipv4, port): (bool, u16),
     ) -> Option<(SocketAddr, EndpointRef<'_>)> {
-        let endpoint = self.resident(segment, target)?;
+        let endpoint = self.address_owner(segment, target)?;
         let (address, port) = match *target {
             BackendTarget::Endpoint(_) => {
                 let mut addresses = endpoint.addresses.iter().map(IpNet::addr);
@@ -131,7 +135,8 @@ impl Model {
 
     /// The name of the peer that hosts the backend `target`; `None` if it is local or unknown.
     pub fn host(&self, segment: SegmentId, target: &BackendTarget) -> Option<&str> {
-        let remote = self.resident(segment, target).filter(|remote| remote.endpoint.is_none())?;
+        let remote =
+            self.address_owner(segment, target).filter(|remote| remote.endpoint.is_none())?;
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 

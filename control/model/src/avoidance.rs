@@ -36,7 +36,7 @@ impl Model {
         let is_preferred = |(backend, eligibility): (&Backend, BackendEligibility)| {
             eligibility == BackendEligibility::All
                 && backend.weight > 0
-                && self.resident(service.segment, &backend.place).is_some()
+                && self.address_owner(service.segment, &backend.place).is_some()
                 && self.backend_avoidance(service, &backend.place).is_none()
         };
         let has_other_backend =

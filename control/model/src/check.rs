@@ -45,9 +45,9 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
     let file = ConfigFile::load(path)?;
     let (mut desired, mut skipped) = Desired::of_file(&file, &[], &Default::default(), None);
     let config = file.config;
-    desired.lead_out(&config.outside, &mut skipped);
+    desired.add_host_links(&config.outside, &mut skipped);
     let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
-    let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO);
+    let plan = Inventory::default().plan_with_link(&desired, &link, Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         let (expected, advice) = match errors.first() {
@@ -79,7 +79,7 @@ impl fmt::Display for Summary {
         write_host(f, &config.host)?;
         write_underlay(f, model, &config.sas)?;
         if model.endpoints.contains_key(OUTSIDE) {
-            write_egress(f, &config.outside, model.leads_out())?;
+            write_egress(f, &config.outside, model.has_egress())?;
         }
         let networks = model.networks.values().map(|network| (network.id, &*network.spec.name));
         let networks = networks.collect();

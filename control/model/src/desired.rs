@@ -67,12 +67,13 @@ pub enum Skipped {
     Clash { name: String, problem: Box<Problem> },
     /// The object's address or ID can't be allocated.
     #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
+    #[doc(alias = "Unallocated")]
     Unplaced { object: Stored, reason: String },
 }
 
 impl Skipped {
     /// Whether the object stays inactive until the configuration file changes.
-    pub fn is_for_good(&self) -> bool {
+    pub fn is_overridden(&self) -> bool {
         !matches!(self, Self::Clash { .. } | Self::Unplaced { .. })
     }
 }
@@ -189,7 +190,7 @@ impl Desired {
 
     /// Adds the TAP ports that connect the host's kernel to each network, and the shared egress link if the host is
     /// attached to a network or a port is published.
-    pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
+    pub fn add_host_links(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
         let ports = self.networks().filter_map(|network| outside.host_port(network));
         for port in ports.collect::<Vec<_>>() {
             record_conflict(skipped, &port.name.clone(), self.insert_port(Origin::File, port));
@@ -268,7 +269,7 @@ impl Desired {
 
     /// Applies the VNIs that the cluster has allocated to the overlays whose name and subnets match. An explicitly configured VNI takes
     /// precedence, and is never given to another network.
-    pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
+    pub fn assign_vnis(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.networks().filter_map(|network| network.overlay?.vni).collect();
         for (_, NetworkDefinition { network, .. }) in &mut self.networks {
@@ -290,7 +291,7 @@ impl Desired {
     }
 
     /// Excludes the protocols and ports that host programs use from allocation as published ports.
-    pub fn leave_out(&mut self, occupied_ports: BTreeSet<(u8, u16)>) {
+    pub fn exclude_ports(&mut self, occupied_ports: BTreeSet<(u8, u16)>) {
         self.occupied_ports = occupied_ports;
     }
 
@@ -300,7 +301,7 @@ impl Desired {
     }
 
     /// Returns the validator, which holds all objects, so that later single-object changes can be validated incrementally.
-    pub fn into_census(self) -> ObjectValidator {
+    pub fn into_validator(self) -> ObjectValidator {
         self.validator
     }
 

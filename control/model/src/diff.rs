@@ -70,9 +70,9 @@ impl Change {
     }
 
     /// Whether this change may affect which peers share an encrypted network with this host.
-    pub fn is_of_sharing(&self) -> bool {
-        !self.is_of_remote()
-            && !self.is_of_service()
+    pub fn affects_shared_networks(&self) -> bool {
+        !self.concerns_remote()
+            && !self.concerns_service()
             && !matches!(
                 self,
                 Self::EndpointAdded(_) | Self::EndpointRemoved(_) | Self::EndpointChanged { .. }
@@ -90,12 +90,12 @@ impl Change {
     }
 
     /// Whether this change concerns only an endpoint on another host.
-    pub fn is_of_remote(&self) -> bool {
+    pub fn concerns_remote(&self) -> bool {
         matches!(self, Self::RemoteAdded(_) | Self::RemoteRemoved(_) | Self::RemoteChanged { .. })
     }
 
     /// Whether this change concerns only a service, which affects forwarding tables but no device.
-    pub fn is_of_service(&self) -> bool {
+    pub fn concerns_service(&self) -> bool {
         matches!(
             self,
             Self::ServiceAdded(_) | Self::ServiceRemoved(_) | Self::ServiceChanged { .. }

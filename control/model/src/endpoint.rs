@@ -29,7 +29,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// The segment and MAC address that identify the endpoint. `None` in a trunk network, which has several segments, and
     /// for the host kernel's port, which has the gateway's MAC address.
-    pub fn station(&self) -> Option<MacKey> {
+    pub fn mac_key(&self) -> Option<MacKey> {
         (self.segment != SegmentId::NONE && !self.is_host_port())
             .then_some((self.segment, self.mac))
     }

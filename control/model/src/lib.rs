@@ -21,6 +21,8 @@
 //! | `plan` | the full and the incremental planner |
 //! | [`store`], [`device_location`] | persistent state in redb, written before a change is acknowledged |
 //! | [`check`] | `heddle check` |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -82,6 +84,7 @@ pub struct Model {
     /// The endpoints of all networks, by name.
     pub endpoints: Map<String, Arc<Endpoint>>,
     /// The endpoints by segment and MAC address, except those of trunk networks.
+    #[doc(alias = "endpoints_by_mac")]
     pub residents: Map<MacKey, Arc<Endpoint>>,
     /// The uplinks, by device name. These names never collide with endpoint names.
     pub uplinks: BTreeMap<String, Arc<Uplink>>,
@@ -94,8 +97,10 @@ pub struct Model {
     /// The services of all networks, by name.
     pub services: Map<String, Arc<Service>>,
     /// The services, by segment and name.
+    #[doc(alias = "services_by_segment")]
     pub listening: Map<(SegmentId, String), Arc<Service>>,
     /// Finds local and remote endpoints by IP address, name or alias.
+    #[doc(alias = "address_index")]
     pub whereabouts: AddressIndex,
     guests: Arc<BTreeMap<String, Guest>>,
     access_index: access::AccessIndex,
@@ -162,7 +167,7 @@ impl Model {
     }
 
     /// Whether any network can reach external hosts through this host's kernel.
-    pub fn leads_out(&self) -> bool {
+    pub fn has_egress(&self) -> bool {
         let mut networks = self.networks.values();
         self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
     }
@@ -180,7 +185,7 @@ impl Model {
 
     /// Adds an endpoint, or replaces one that has the same MAC address.
     pub(crate) fn insert_endpoint(&mut self, endpoint: Arc<Endpoint>) {
-        if let Some((segment, mac)) = endpoint.station() {
+        if let Some((segment, mac)) = endpoint.mac_key() {
             self.whereabouts.add_endpoint((segment, mac), &endpoint);
             self.residents.insert((segment, mac), Arc::clone(&endpoint));
         }
@@ -194,7 +199,7 @@ impl Model {
     pub(crate) fn remove_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
         let endpoint = self.endpoints.remove(name)?;
         self.access_index.set(name, config::Access::default());
-        if let Some((segment, mac)) = endpoint.station() {
+        if let Some((segment, mac)) = endpoint.mac_key() {
             self.whereabouts.remove_endpoint((segment, mac), &endpoint);
             self.residents.remove(&(segment, mac));
         }
@@ -205,7 +210,7 @@ impl Model {
     }
 
     /// The endpoints whose access rules refer to `name`.
-    pub fn naming(&self, name: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
+    pub fn endpoints_with_rules_for(&self, name: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
         let entries = self.acl_references.from(&(name.to_owned(), String::new()));
         let entries = entries.take_while(move |((referenced, _), ())| referenced == name);
         entries.filter_map(|((_, endpoint), ())| self.endpoints.get(endpoint))

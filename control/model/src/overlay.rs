@@ -132,7 +132,7 @@ impl Remote {
     }
 
     /// The segment and MAC address that identify the remote.
-    pub fn station(&self) -> MacKey {
+    pub fn mac_key(&self) -> MacKey {
         (self.segment, self.mac)
     }
 }

@@ -1,5 +1,7 @@
 //! Released items that heddle no longer uses. `tests/released` lists what has to stay.
 
+mod methods;
+
 #[doc(hidden)]
 impl crate::Desired {
     pub fn route(&mut self, routings: &config::Routings) {

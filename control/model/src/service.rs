@@ -25,6 +25,7 @@ pub struct Service {
     /// Its virtual IP addresses.
     pub vips: Vec<IpAddr>,
     /// The status of each backend, in the configured order.
+    #[doc(alias = "backend_statuses")]
     pub standings: Vec<BackendStatus>,
     /// The removed backends that are still draining, each with its drain's start time, sorted.
     pub removed: Vec<(BackendTarget, Duration)>,
@@ -104,7 +105,7 @@ impl Service {
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // An unchanged service keeps its draining backends. Their timeouts are handled by the periodic `Inventory::pass`.
+        // An unchanged service keeps its draining backends. Their timeouts are handled by the periodic `Inventory::plan_drain_timeouts`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
@@ -140,18 +141,18 @@ impl Service {
     }
 
     fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
-        model.resident(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
+        model.address_owner(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
     }
 
     /// Computes the backend statuses for `spec`, carrying over those of the service's `old` version. `drain_start` returns the stored start
     /// time of a backend's drain.
-    pub fn standings(
+    pub fn backend_statuses(
         old: Option<&Self>,
         spec: &config::Service,
         drain_start: impl Fn(&BackendTarget) -> Option<Duration>,
         now: Duration,
     ) -> Vec<BackendStatus> {
-        // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic `Inventory::pass`.
+        // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic `Inventory::plan_drain_timeouts`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }

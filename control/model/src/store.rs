@@ -132,8 +132,10 @@ pub enum Edit {
     /// Removes a service, if it exists.
     RemoveService(String),
     /// Records a device that is about to be created.
+    #[doc(alias = "AddDevice")]
     Occupy(DeviceLocation),
     /// Removes the record of a deleted device.
+    #[doc(alias = "RemoveDevice")]
     Vacate(DeviceLocation),
     /// Sets or removes an overlay's VNI.
     Number(VniRecord),

@@ -32,7 +32,7 @@ pub(crate) fn link() -> Link {
 
 /// Plans the configuration `text` with the underlay device [`link`], at `now` seconds after the Unix epoch.
 pub(crate) fn try_plan(old: &Inventory, text: &str, now: u64) -> Result<Plan, Vec<PlanError>> {
-    old.plan_over(&desired(text, &[]), &link(), secs(now))
+    old.plan_with_link(&desired(text, &[]), &link(), secs(now))
 }
 
 pub(crate) fn plan(old: &Inventory, text: &str) -> Plan {

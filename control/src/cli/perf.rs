@@ -275,9 +275,9 @@ fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let config =
         Config::parse(text, "workload").map_err(|error| io::Error::other(error.to_string()))?;
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
-    desired.lead_out(&config.outside, &mut skipped);
+    desired.add_host_links(&config.outside, &mut skipped);
     let underlay = Link { mtu: Mtu::new(9000), ..Link::unseen() };
-    let plan = Inventory::default().plan_over(&desired, &underlay, Duration::ZERO);
+    let plan = Inventory::default().plan_with_link(&desired, &underlay, Duration::ZERO);
     let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
     let model = plan.next.model();
     let mut peer_paths = PeerPaths::default();

@@ -54,7 +54,7 @@ impl ApiServer {
             self.daemon.borrow_mut().switch_mut().host_network.flush_conntrack();
             self.daemon.borrow_mut().flush_record_cache();
             // Finish the packets that have left the kernel's queues. The others wait there for the next process.
-            self.daemon.borrow().switch().plane.rest().map_err(SwitchError::from)?;
+            self.daemon.borrow().switch().plane.pause().map_err(SwitchError::from)?;
         }
         drop((self.daemon, self.socket));
         tracing::info!("stopped");

@@ -69,8 +69,9 @@ impl EventLoop {
     ) -> Result<Self, RunError> {
         let metrics = Metrics::start(api.daemon.borrow().host().metrics);
         let metrics = metrics.map_err(|error| RunError::System("serving metrics", error))?;
-        let sa_batches = api.daemon.borrow_mut().agreements().ok_or(RunError::Failed)?;
-        let cluster_events = api.daemon.borrow_mut().news_of_cluster().ok_or(RunError::Failed)?;
+        let sa_batches = api.daemon.borrow_mut().take_sa_receiver().ok_or(RunError::Failed)?;
+        let cluster_events =
+            api.daemon.borrow_mut().take_cluster_events().ok_or(RunError::Failed)?;
         Ok(Self { metrics, docker, cni, api, signals, sa_batches, cluster_events })
     }
 
@@ -95,42 +96,42 @@ impl EventLoop {
 
     async fn handle_events(&mut self) -> Result<ShutdownMode, SwitchError> {
         let daemon = Rc::clone(&self.api.daemon);
-        let shutdown = daemon.borrow().ending();
+        let shutdown = daemon.borrow().shutdown_signal();
         let mut reconcile = timer(RECONCILE_INTERVAL);
         let mut housekeeping = timer(HOUSEKEEPING_INTERVAL);
-        let igmp_reports = daemon.borrow().switch().plane.news();
+        let igmp_reports = daemon.borrow().switch().plane.multicast_signal();
         let mut snooped_at = Instant::now();
-        let health_results = daemon.borrow().switch().findings();
-        let probe_signal = daemon.borrow().switch().plane.greetings();
+        let health_results = daemon.borrow().switch().health_signal();
+        let probe_signal = daemon.borrow().switch().plane.reachability_signal();
         let guest_signal = daemon.borrow().switch().plane.guest_signal();
         let mut pacing = Pacing::start(daemon.borrow().switch());
         loop {
             let is_idle = pacing.is_idle(daemon.borrow().switch());
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
             let prober = daemon.borrow().switch().prober().cloned();
-            let probe_due = daemon.borrow().next_greeting();
+            let probe_due = daemon.borrow().next_reachability_probe();
             let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
             tokio::select! {
-                mode = shutdown.wished() => return Ok(mode),
+                mode = shutdown.requested() => return Ok(mode),
                 _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon)))),
                 () = pacing.change_signal.notified() => pacing.postpone_idle(),
-                _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
+                _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().reconcile_devices()?,
                 _ = housekeeping.tick() => {
                     do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;
                     self.cni.iter_mut().for_each(|cni| cni.reconcile(&daemon.borrow()));
                 }
-                change = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(change)?,
+                change = next_path_change(prober) => daemon.borrow_mut().switch_mut().set_path_mtu(change)?,
                 Some(first) = self.sa_batches.recv() => {
-                    daemon.borrow_mut().agree(with_queued(first, &mut self.sa_batches).collect())?;
+                    daemon.borrow_mut().install_negotiated_sas(with_queued(first, &mut self.sa_batches).collect())?;
                 }
                 Some(first) = self.cluster_events.recv() => {
-                    daemon.borrow_mut().follow_cluster(with_queued(first, &mut self.cluster_events));
+                    daemon.borrow_mut().apply_cluster_events(with_queued(first, &mut self.cluster_events));
                 }
                 () = sleep_until(removal_due.unwrap_or(snooped_at)), if removal_due.is_some() => {
-                    daemon.borrow_mut().follow_cluster([]);
+                    daemon.borrow_mut().apply_cluster_events([]);
                 }
                 Some(scrape) = self.metrics.wish() => self.metrics.fulfil(scrape, &daemon.borrow()),
                 Some(request) = self.api.upgrade_requests.recv() => {
@@ -140,11 +141,11 @@ impl EventLoop {
                     }
                 }
                 () = signal_or_timer(&guest_signal, guest_due) => daemon.borrow_mut().serve_guests()?,
-                () = signal_or_timer(&probe_signal, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
-                () = health_results.notified() => daemon.borrow_mut().examine()?,
+                () = signal_or_timer(&probe_signal, probe_due) => daemon.borrow_mut().run_reachability_probes(Instant::now().into_std()),
+                () = health_results.notified() => daemon.borrow_mut().apply_health_checks()?,
                 () = next_membership_report(&igmp_reports, snooped_at + SNOOPING_INTERVAL) => {
                     snooped_at = Instant::now();
-                    if daemon.borrow_mut().switch_mut().listen()? {
+                    if daemon.borrow_mut().switch_mut().process_multicast_events()? {
                         igmp_reports.notify_one();
                     }
                 }
@@ -160,8 +161,11 @@ impl EventLoop {
         if let Err(error) = &result {
             tracing::error!(%error, "upgrade failed; this process keeps running");
             // A rollback restarts the key exchange and cluster threads, with new channels.
-            daemon.agreements().into_iter().for_each(|channel| self.sa_batches = channel);
-            daemon.news_of_cluster().into_iter().for_each(|channel| self.cluster_events = channel);
+            daemon.take_sa_receiver().into_iter().for_each(|channel| self.sa_batches = channel);
+            daemon
+                .take_cluster_events()
+                .into_iter()
+                .for_each(|channel| self.cluster_events = channel);
         }
         let pid = result.as_ref().ok().map(|report| report.pid);
         // The client may have disconnected.
@@ -210,15 +214,15 @@ async fn next_membership_report(reports: &Notify, not_before: Instant) {
 
 fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
     if is_idle {
-        daemon.look_after()?;
+        daemon.reconcile_devices()?;
     }
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }
-    daemon.switch_mut().tend()?;
+    daemon.switch_mut().maintain()?;
     daemon.maintain_guests();
-    daemon.fit_in();
-    daemon.introduce();
+    daemon.maintain_cluster();
+    daemon.report_node_info();
     if daemon.switch().has_sent_to_peers() {
         daemon.report_usage();
         daemon.record_busy_peers();

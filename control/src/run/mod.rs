@@ -84,7 +84,7 @@ pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
 }
 
 fn run_control_thread(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
-    let mut old_process = take_over.map(OldProcess::meet).transpose()?;
+    let mut old_process = take_over.map(OldProcess::connect).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| RunError::System("starting the control thread", e))?;
     let result = LocalSet::new().block_on(&runtime, serve(path, old_process.as_mut()));
@@ -100,7 +100,7 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     // Start forwarding before anything else, since containers may be waiting for connectivity.
     let is_hot_restart = old_process.is_some();
     let TakenOver { daemon, api, docker } = match old_process {
-        Some(old_process) => old_process.succeed(path)?,
+        Some(old_process) => old_process.take_over(path)?,
         None => TakenOver { daemon: Daemon::start(path)?, api: None, docker: None },
     };
     let cni = CniConfig::open(path);

@@ -79,22 +79,22 @@ pub enum Rerouted {
 
 impl PeerPaths {
     /// Switches from kernel routing to next hops that heddle resolves itself, and clears the known next hops.
-    pub fn forget_hops(&mut self) {
+    pub fn use_own_next_hops(&mut self) {
         self.peer_routes = Some(BTreeMap::new());
     }
 
     /// Discards the resolved next hops, because tunnels now use kernel sockets. Returns whether next hops were in use before.
-    pub fn leave_to_sockets(&mut self) -> bool {
+    pub fn use_kernel_routing(&mut self) -> bool {
         self.peer_routes.take().is_some()
     }
 
     /// Sets the next hops of external hosts.
-    pub fn look_beyond(&mut self, external_hops: Option<Arc<NextHops>>) {
+    pub fn set_external_next_hops(&mut self, external_hops: Option<Arc<NextHops>>) {
         self.external_hops = external_hops;
     }
 
     /// The next hops of external hosts through the underlay, for direct server return.
-    pub fn beyond(&self) -> Option<&Arc<NextHops>> {
+    pub fn external_next_hops(&self) -> Option<&Arc<NextHops>> {
         self.external_hops.as_ref()
     }
 
@@ -107,7 +107,7 @@ impl PeerPaths {
         };
         let peers = model.peers.values();
         let negotiated = peers.filter_map(|peer| {
-            Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), dummy_sa()?)))
+            Some((peer.id, NegotiatedSas::for_dry_run((&**peer).into(), dummy_sa()?)))
         });
         Self { negotiated_sas: negotiated.collect(), ..Self::default() }
     }
@@ -115,11 +115,11 @@ impl PeerPaths {
     /// A copy for dry runs. It encrypts with dummy keys, so no sequence number or replay window of
     /// a live SA changes.
     #[must_use]
-    pub fn rehearsal(&self, model: &Model) -> Self {
+    pub fn for_dry_run(&self, model: &Model) -> Self {
         let negotiated_sas = model.peers.values().filter_map(|peer| {
-            let live_sa = self.sealing(peer.id)?.iter().next()?;
+            let live_sa = self.outbound_sas(peer.id)?.iter().next()?;
             let dummy_sa = live_sa.with_key(dummy_key(live_sa.cipher())?);
-            Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), dummy_sa)))
+            Some((peer.id, NegotiatedSas::for_dry_run((&**peer).into(), dummy_sa)))
         });
         let mut bindings = self.bindings.clone();
         for binding in bindings.values_mut() {
@@ -147,7 +147,7 @@ impl PeerPaths {
     }
 
     /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer packets.
-    pub fn are_of_sockets(&self) -> bool {
+    pub fn uses_kernel_routing(&self) -> bool {
         self.peer_routes.is_none()
     }
 
@@ -170,7 +170,12 @@ impl PeerPaths {
 
     /// Installs the static SAs, and returns the peers whose SAs have changed. Unchanged SAs keep
     /// their state.
-    pub fn secure(&mut self, model: &Model, static_sas: &[StaticSa], now: Duration) -> Rerouted {
+    pub fn install_static_sas(
+        &mut self,
+        model: &Model,
+        static_sas: &[StaticSa],
+        now: Duration,
+    ) -> Rerouted {
         let mut by_peer: BTreeMap<PortId, Vec<&StaticSa>> = BTreeMap::new();
         for sa in static_sas {
             if let Some(peer) = model.peers.get(&sa.spec.peer) {
@@ -182,7 +187,7 @@ impl PeerPaths {
             _ = by_peer.entry(peer).or_default();
         }
         by_peer.retain(|peer, sas| {
-            !self.static_sas.get(peer).is_some_and(|installed| installed.are_of(sas))
+            !self.static_sas.get(peer).is_some_and(|installed| installed.match_config(sas))
         });
         for (&peer, sas) in &by_peer {
             let inherited_ivs = &self.inherited_ivs;
@@ -193,25 +198,25 @@ impl PeerPaths {
             };
             let installed_sas = self.static_sas.remove(&peer).unwrap_or_default();
             if !sas.is_empty() {
-                self.static_sas.insert(peer, installed_sas.follow(sas, peer, first_iv));
+                self.static_sas.insert(peer, installed_sas.reconfigured(sas, peer, first_iv));
             }
         }
         Rerouted::Peers(by_peer.into_keys().collect())
     }
 
     /// Makes static keys reuse the initial IVs of the old process in a hot restart. Pass only the IVs of SAs whose sequence numbers are
-    /// [taken over](SaEnd::take_over): any other SA would repeat an IV. Call [`forget_vectors`](Self::forget_vectors) afterwards.
-    pub fn keep_vectors(&mut self, inherited_ivs: InitialIvs) {
+    /// [taken over](SaEnd::take_over): any other SA would repeat an IV. Call [`discard_inherited_ivs`](Self::discard_inherited_ivs) afterwards.
+    pub fn inherit_ivs(&mut self, inherited_ivs: InitialIvs) {
         self.inherited_ivs = inherited_ivs;
     }
 
     /// Discards the inherited IVs, so that static keys installed later start with a fresh IV.
-    pub fn forget_vectors(&mut self) {
+    pub fn discard_inherited_ivs(&mut self) {
         self.inherited_ivs.clear();
     }
 
     /// All SAs, each with its peer's port and whether its key is static.
-    pub fn ends(&self) -> impl Iterator<Item = (PortId, bool, Sa, SaEnd)> {
+    pub fn all_sas(&self) -> impl Iterator<Item = (PortId, bool, Sa, SaEnd)> {
         let static_sas = self.static_sas.iter();
         let static_sas = static_sas.flat_map(|(&peer, sas)| {
             sas.installed_sas().map(move |(sa, end)| (peer, true, sa, end))
@@ -229,10 +234,10 @@ impl PeerPaths {
     }
 
     /// Executes the SA commands of a key exchange with a peer.
-    pub fn agree(&mut self, peer: PeerId, commands: &[Command]) {
+    pub fn apply_sa_commands(&mut self, peer: PeerId, commands: &[Command]) {
         let negotiated_sas =
             self.negotiated_sas.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
-        negotiated_sas.obey(commands);
+        negotiated_sas.apply_commands(commands);
         if negotiated_sas.is_empty() {
             self.negotiated_sas.remove(&peer.port);
         }
@@ -244,7 +249,7 @@ impl PeerPaths {
     }
 
     /// The outbound SAs for a peer. Static SAs take precedence.
-    pub fn sealing(&self, peer: PortId) -> Option<&Arc<OutboundSet>> {
+    pub fn outbound_sas(&self, peer: PortId) -> Option<&Arc<OutboundSet>> {
         let static_sas = self.static_sas.get(&peer).and_then(|sas| sas.sealing.as_ref());
         static_sas.or_else(|| self.negotiated_sas.get(&peer)?.sealing.as_ref())
     }
@@ -274,7 +279,7 @@ impl PeerPaths {
     }
 
     /// A peer's next hops; `None` if they are not resolved yet, or kernel sockets route.
-    pub fn way(&self, peer: PortId) -> Option<&PeerRoute> {
+    pub fn next_hops(&self, peer: PortId) -> Option<&PeerRoute> {
         self.peer_routes.as_ref()?.get(&peer)
     }
 
@@ -282,7 +287,7 @@ impl PeerPaths {
     /// there is one pair of zero addresses.
     pub fn macs(&self, peer: PortId) -> Vec<(MacAddr, MacAddr)> {
         let mac_pair = |hop: &Hop| (hop.source_mac, hop.destination_mac);
-        match (&self.peer_routes, self.way(peer)) {
+        match (&self.peer_routes, self.next_hops(peer)) {
             (None, _) => vec![Default::default()],
             (Some(_), Some(Ok(hops))) => hops.iter().map(mac_pair).collect(),
             (Some(_), _) => Vec::new(),
@@ -298,7 +303,7 @@ fn dummy_key(cipher: Cipher) -> Option<Key> {
 impl Rerouted {
     /// The union of two sets of changed peers.
     #[must_use]
-    pub fn and(self, others: Self) -> Self {
+    pub fn union(self, others: Self) -> Self {
         match (self, others) {
             (Self::Peers(peers), Self::Peers(others)) => Self::Peers(&peers | &others),
             _ => Self::All,

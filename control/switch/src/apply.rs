@@ -16,11 +16,11 @@ impl Switch {
     /// Applies a plan whose records have been stored. Removed objects leave the tables before their
     /// devices are deleted. Deletions precede creations, which may reuse a name. New devices are
     /// open before the tables refer to them. Unaffected ports lose no packets.
-    pub fn carry_out(&mut self, plan: Plan) -> Result<(), SwitchError> {
+    pub fn apply_plan(&mut self, plan: Plan) -> Result<(), SwitchError> {
         self.change_signal.notify_one();
         let Plan { next, changes, retired, .. } = plan;
         let mut services = backends::affected_services(&changes, next.model());
-        if changes.iter().any(Change::is_of_remote) {
+        if changes.iter().any(Change::concerns_remote) {
             services.extend(self.health.services_with_remote_failures());
         }
         let has_new_fences = self.plane.fences.follow(&changes, next.model(), Instant::now());
@@ -32,7 +32,7 @@ impl Switch {
         let prepared_access = self.prepare_access(&changes, next.model());
         if is_first_plan {
             // Queries are waiting already, and the DNS thread can open its listeners while this thread opens the devices.
-            self.plane.names().follow(changes.clone(), next.model());
+            self.plane.dns_server().follow(changes.clone(), next.model());
         }
         let affects_ports = affects_ports(&changes);
         let affects_host = affects_host(&changes, next.model())
@@ -63,7 +63,7 @@ impl Switch {
         // Packets at the gate do not wait for the work that `open_gate` does afterwards.
         let is_gate_open = !self.plane.is_gate_closed();
         if affects_ports && is_gate_open {
-            self.plane.follow_ports(&mut self.ports, false)?;
+            self.plane.update_offload_ports(&mut self.ports, false)?;
         }
         self.host_network.host.end_handover();
         if affects_host {
@@ -74,9 +74,9 @@ impl Switch {
             self.ports.store_queues(&self.plane);
         }
         if !is_first_plan {
-            self.plane.names().follow(all_changes, self.inventory.model());
+            self.plane.dns_server().follow(all_changes, self.inventory.model());
         } else if is_gate_open {
-            self.plane.names().wait_for_listeners();
+            self.plane.dns_server().wait_for_listeners();
         }
         self.finish_access(&additions, prepared_access);
         if let Err(error) = self.inventory.release(&retired) {
@@ -84,14 +84,14 @@ impl Switch {
         }
         if !services.is_empty() {
             let plan = self.health.update_checks(&services, &self.inventory, &self.plane);
-            self.carry_out_if_any(plan)?;
+            self.apply_plan_if_any(plan)?;
         }
         self.ports.open();
         Ok(())
     }
 
-    pub(crate) fn carry_out_if_any(&mut self, plan: Option<Plan>) -> Result<(), SwitchError> {
-        plan.map_or(Ok(()), |plan| self.carry_out(plan))
+    pub(crate) fn apply_plan_if_any(&mut self, plan: Option<Plan>) -> Result<(), SwitchError> {
+        plan.map_or(Ok(()), |plan| self.apply_plan(plan))
     }
 
     fn apply_removals(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
@@ -107,14 +107,14 @@ impl Switch {
         self.host_updater().flush_reassigned(&[]);
         self.plane.publish(tables)?;
         // Stop mirroring to removed ports before their numbers are reused.
-        self.ports.aim(&self.plane, model)?;
+        self.ports.update_mirrors(&self.plane, model)?;
         for change in changes {
             match change {
                 Change::EndpointRemoved(endpoint) => self.ports.detach(&self.plane, endpoint.id)?,
-                Change::NetworkRemoved(network) => self.plane.leave(network)?,
+                Change::NetworkRemoved(network) => self.plane.detach_host_stack(network)?,
                 Change::UplinkRemoved(uplink) => self.ports.detach(&self.plane, uplink.id)?,
                 Change::PeerRemoved(peer) => {
-                    self.plane.fill_in(peer.id)?;
+                    self.plane.detach_tunnel(peer.id)?;
                     self.peers.remove(peer.id);
                 }
                 Change::UnderlayRemoved(underlay) => {
@@ -128,7 +128,7 @@ impl Switch {
         // Flush the MAC addresses learned on removed ports before their numbers are reused.
         self.plane.sweep()?;
         // Drain the queued IGMP and MLD messages of removed ports before their numbers are reused.
-        while self.listen()? {}
+        while self.process_multicast_events()? {}
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Switch {
         self.host_updater().flush_reassigned(changes);
         let rerouted = self.peers.next_hops.resolve(&self.ports, model, &mut self.peers.paths);
         let changed_peers =
-            rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
+            rerouted.union(self.peers.paths.install_static_sas(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
         self.plane.publish(compile::reroute(&tables, &changed_peers, model, &self.peers.paths))?;
         if !affects_ports(changes) {
@@ -157,8 +157,9 @@ impl Switch {
             Change::EndpointAdded(endpoint) => Some(endpoint.id),
             _ => None,
         };
-        self.ports.aim(&self.plane, model)?;
-        self.ports.raise(&self.plane, &Vec::from_iter(changes.iter().filter_map(added_port)));
+        self.ports.update_mirrors(&self.plane, model)?;
+        self.ports
+            .raise_carriers(&self.plane, &Vec::from_iter(changes.iter().filter_map(added_port)));
         self.update_snooped_networks(model);
         self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))
     }
@@ -176,9 +177,9 @@ impl Switch {
                     self.plane.mac_table.schedule_flush(new.id);
                 }
             }
-            Change::NetworkAdded(network) => self.plane.join(network)?,
+            Change::NetworkAdded(network) => self.plane.attach_host_stack(network)?,
             Change::NetworkChanged { new, .. } => {
-                self.plane.rejoin(new);
+                self.plane.update_host_stack(new);
                 let name = &new.spec.name;
                 for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
                     if self.ports.port(endpoint.id).is_some() {
@@ -193,21 +194,25 @@ impl Switch {
             }
             Change::UplinkAdded(uplink) if !uplink.has_device() => {}
             Change::UplinkAdded(uplink) => {
-                self.ports.plug(&self.plane, uplink, model)?;
+                self.ports.add_uplink(&self.plane, uplink, model)?;
                 warn_if_waiting(&self.ports, uplink.id);
             }
-            Change::UplinkChanged { new, .. } => self.ports.replug(&self.plane, new, model)?,
+            Change::UplinkChanged { new, .. } => {
+                self.ports.update_uplink(&self.plane, new, model)?
+            }
             Change::UnderlayAdded(underlay) => {
-                self.ports.lay(&self.plane, underlay, model)?;
+                self.ports.add_underlay(&self.plane, underlay, model)?;
                 warn_if_waiting(&self.ports, underlay.id);
                 for peer in model.peers.values() {
-                    self.plane.tunnel(peer.id, underlay.id)?;
+                    self.plane.attach_tunnel(peer.id, underlay.id)?;
                 }
             }
-            Change::UnderlayChanged { new, .. } => self.ports.relay(&self.plane, new, model)?,
+            Change::UnderlayChanged { new, .. } => {
+                self.ports.update_underlay(&self.plane, new, model)?
+            }
             Change::PeerAdded(peer) => {
                 if let Some(underlay) = &model.underlay {
-                    self.plane.tunnel(peer.id, underlay.id)?;
+                    self.plane.attach_tunnel(peer.id, underlay.id)?;
                 }
             }
             Change::EndpointRemoved(_)
@@ -230,7 +235,7 @@ impl Switch {
 /// Whether the changes can affect ports. Changes of remote endpoints and services cannot: if one affects a peer, the plan also contains a
 /// change of that peer.
 fn affects_ports(changes: &[Change]) -> bool {
-    changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
+    changes.iter().any(|change| !change.concerns_remote() && !change.concerns_service())
 }
 
 /// Whether a network begins or ceases to [identify](Model::identifies_clients) the clients of its published ports.
@@ -259,10 +264,10 @@ fn update_shared_devices(
     let parents = networks.filter_map(|network| network.spec.parent.as_ref());
     let devices: BTreeSet<&str> = parents.map(|parent| &*parent.device).collect();
     for uplink in devices.into_iter().filter_map(|device| model.uplinks.get(device)) {
-        ports.replug(plane, uplink, model)?;
+        ports.update_uplink(plane, uplink, model)?;
     }
     if let Some(underlay) = model.underlay.as_ref().filter(|_| affects_underlay(changes, model)) {
-        ports.relay(plane, underlay, model)?;
+        ports.update_underlay(plane, underlay, model)?;
     }
     Ok(())
 }
@@ -282,7 +287,7 @@ fn affects_underlay(changes: &[Change], model: &Model) -> bool {
         Change::EndpointAdded(_) | Change::EndpointRemoved(_) | Change::EndpointChanged { .. } => {
             model.services.values().any(|service| publishes_locally(service))
         }
-        change => change.is_of_service(),
+        change => change.concerns_service(),
     };
     changes.iter().any(is_relevant)
 }

@@ -32,26 +32,26 @@ pub(crate) struct BackendHealth {
 
 impl Switch {
     /// The latest result of this host's check of a backend.
-    pub fn finding(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
+    pub fn check_result(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
         self.health.latest_result(service, backend)
     }
 
     /// Injects a check result, as the host stack would.
     #[cfg(any(test, feature = "testing"))]
-    pub fn tell(&self, service: &str, backend: &BackendTarget, finding: CheckResult) {
+    pub fn inject_result(&self, service: &str, backend: &BackendTarget, finding: CheckResult) {
         self.health.results.tell(service, backend, finding);
     }
 
-    /// A signal that is notified when new health check results are waiting for [`Switch::examine`].
-    pub fn findings(&self) -> Arc<Notify> {
+    /// A signal that is notified when new health check results are waiting for [`Switch::apply_health_checks`].
+    pub fn health_signal(&self) -> Arc<Notify> {
         self.health.results.news()
     }
 
     /// Processes new health check results, and marks backends up or down. Returns whether any backend's status changed.
-    pub fn examine(&mut self) -> Result<bool, SwitchError> {
+    pub fn apply_health_checks(&mut self) -> Result<bool, SwitchError> {
         let plan = self.health.take_results(&self.inventory);
         let has_changed = plan.is_some();
-        self.carry_out_if_any(plan).map(|()| has_changed)
+        self.apply_plan_if_any(plan).map(|()| has_changed)
     }
 
     /// The failing backends, as pairs of service and backend names.
@@ -66,17 +66,20 @@ impl Switch {
     }
 
     /// Takes the backends that were failing before a hot restart out of service, until a health check succeeds.
-    pub fn keep_out(&mut self, failing: &BTreeSet<(String, String)>) -> Result<(), SwitchError> {
+    pub fn restore_failing_backends(
+        &mut self,
+        failing: &BTreeSet<(String, String)>,
+    ) -> Result<(), SwitchError> {
         let services = failing.iter().map(|(service, _)| service.clone()).collect();
         let is_failing = |service: &str, backend: &BackendTarget| {
             failing.contains(&(service.to_owned(), backend.to_string())).then_some(true)
         };
-        let plan = self.inventory.judge(&services, is_failing);
-        self.carry_out_if_any(plan)
+        let plan = self.inventory.plan_backend_health(&services, is_failing);
+        self.apply_plan_if_any(plan)
     }
 
     /// Stores the failing backends that each peer reports. A report applies only to the backends on that peer.
-    pub fn hear_of_failing(
+    pub fn set_remote_failures(
         &mut self,
         failing: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     ) -> Result<(), SwitchError> {
@@ -87,7 +90,7 @@ impl Switch {
         self.health.remote_failures = failing;
         services.extend(self.health.services_with_remote_failures());
         let plan = self.health.update_checks(&services, &self.inventory, &self.plane);
-        self.carry_out_if_any(plan)
+        self.apply_plan_if_any(plan)
     }
 }
 
@@ -119,10 +122,10 @@ impl BackendHealth {
                 findings: self.results.clone(),
             };
             if let Some(old_port) = self.check_ports.remove(name).filter(|old| Some(*old) != port) {
-                plane.watch(old_port, new_watch(Vec::new()));
+                plane.set_health_checks(old_port, new_watch(Vec::new()));
             }
             if let Some(port) = port {
-                plane.watch(port, new_watch(targets));
+                plane.set_health_checks(port, new_watch(targets));
                 self.check_ports.insert(name.clone(), port);
             }
         }
@@ -136,7 +139,7 @@ impl BackendHealth {
             (!is_checked && !self.closed.contains(service))
                 .then(|| self.has_remote_failure(inventory.model(), service, backend))
         };
-        inventory.judge(services, is_failing)
+        inventory.plan_backend_health(services, is_failing)
     }
 
     fn latest_result(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
@@ -168,7 +171,7 @@ impl BackendHealth {
             updates.get(&(service.to_owned(), backend.clone())).map(|result| !result.is_up)
         };
         let services = updates.keys().map(|(service, _)| service.clone()).collect();
-        let plan = inventory.judge(&services, is_failing);
+        let plan = inventory.plan_backend_health(&services, is_failing);
         self.latest_results.extend(updates);
         plan
     }

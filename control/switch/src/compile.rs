@@ -123,14 +123,14 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
         mark_incomplete(&mut tables, model, paths);
     }
     egress_nat::put_egress(&mut tables, model, paths);
-    if changes.iter().any(|change| change.is_of_sharing() || change.affects_host_port()) {
+    if changes.iter().any(|change| change.affects_shared_networks() || change.affects_host_port()) {
         host::put_host_tables(&mut tables, model, paths);
     }
     tables
 }
 
 /// Compiles tables for simulating packets, given the model and its published tables `live`. The result shares only read-only state with
-/// `live`. `paths` must be a [copy with dummy keys](PeerPaths::rehearsal).
+/// `live`. `paths` must be a [copy with dummy keys](PeerPaths::for_dry_run).
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
     tables.groups = live.groups.clone();
@@ -144,7 +144,7 @@ pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u6
         if let Some((services, live_services)) = services.zip(live_row.services.as_ref()) {
             let service_pairs = services.all().zip(live_services.all());
             for ((_, service), (_, live)) in service_pairs {
-                service.load_like(live);
+                service.copy_load(live);
             }
         }
     }
@@ -343,7 +343,7 @@ fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
 fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     let Some(network) = model.networks.get(&endpoint.spec.network) else { return };
     put_endpoint(tables, model, network, endpoint);
-    if let Some(key) = endpoint.station().and_then(|(segment, mac)| Key::new(segment, mac)) {
+    if let Some(key) = endpoint.mac_key().and_then(|(segment, mac)| Key::new(segment, mac)) {
         tables.stations.insert(key, endpoint.id);
         overlay::add_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
     }

@@ -103,7 +103,7 @@ impl ConntrackUsage {
             new_tables.crowding = Arc::new(clients);
         }
         if let Some(ports) = ports {
-            for port in ports.iter().filter(|port| tables.remembers_more_of(**port)) {
+            for port in ports.iter().filter(|port| tables.has_acl_flow_quota(**port)) {
                 let port = all_ports.port(*port).map(Port::name);
                 tracing::warn!(port, "port has too many ACL flows; new ones are not tracked");
             }
@@ -150,7 +150,7 @@ fn count_by_key<K: Eq + Hash>(
     key: impl Fn(&Connection) -> K,
 ) -> HashMap<K, u32> {
     let mut counts = HashMap::new();
-    for (entry, _) in table.iter(now).filter(|(_, phase)| !phase.is_over()) {
+    for (entry, _) in table.iter(now).filter(|(_, phase)| !phase.is_closed()) {
         *counts.entry(key(&entry)).or_default() += 1;
     }
     counts

@@ -84,7 +84,7 @@ impl Duplicates {
     }
 
     /// Reads the new events in the workers' logs, and logs warnings. Port names come from `model`.
-    pub fn follow<'n>(
+    pub fn read_events<'n>(
         &mut self,
         logs: impl Iterator<Item = &'n DuplicateLog>,
         model: &Model,

@@ -20,9 +20,9 @@ impl Switch {
             vni.is_none_or(|vni| !incomplete_vnis.contains(&vni))
         });
         self.plane.open_gate()?;
-        self.plane.follow_ports(&mut self.ports, false)?;
+        self.plane.update_offload_ports(&mut self.ports, false)?;
         self.ports.store_queues(&self.plane);
-        self.plane.names().wait_for_listeners();
+        self.plane.dns_server().wait_for_listeners();
         Ok(())
     }
 
@@ -43,7 +43,7 @@ impl Switch {
     /// Sets the VNIs of the networks in which endpoints and services of other hosts may still be unknown. There, the pipeline drops
     /// what it would reject, and DNS holds queries for unknown names.
     pub fn set_incomplete_networks(&mut self, vnis: BTreeSet<u32>) -> Result<(), SwitchError> {
-        self.plane.names().set_incomplete_networks(vnis.clone());
+        self.plane.dns_server().set_incomplete_networks(vnis.clone());
         let has_new_fences =
             vnis.is_empty() && self.plane.fences.end_recovery(self.inventory.model());
         if self.peers.paths.incomplete_vnis == vnis && !has_new_fences {

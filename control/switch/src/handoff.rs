@@ -11,7 +11,7 @@ use crate::{Switch, SwitchError};
 
 impl Switch {
     /// Restores the path MTUs and the IVs of static keys from the old process.
-    pub fn remember(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
+    pub fn restore_peer_state(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
         for (peer, mtu) in mtus.iter() {
             self.peers.paths.set_mtu(PortId(*peer), *mtu);
         }
@@ -21,21 +21,21 @@ impl Switch {
             let Sa { spi, material, .. } = sa.sa()?;
             Some(((PortId(sa.peer), spi), (material, sa.first_iv)))
         });
-        self.peers.paths.keep_vectors(ivs.collect());
+        self.peers.paths.inherit_ivs(ivs.collect());
     }
 
     /// Discards the IVs inherited from the old process, so that static keys installed later start with a fresh IV.
-    pub fn forget_vectors(&mut self) {
-        self.peers.paths.forget_vectors();
+    pub fn discard_inherited_ivs(&mut self) {
+        self.peers.paths.discard_inherited_ivs();
     }
 
     /// The counters of all ports.
-    pub fn counted(&self) -> SavedCounters {
+    pub fn export_counters(&self) -> SavedCounters {
         saved_counters::save(&self.plane, &self.ports)
     }
 
     /// Adds the old process's counters to those of the ports.
-    pub fn count_on(&mut self, counted: &SavedCounters) {
+    pub fn import_counters(&mut self, counted: &SavedCounters) {
         saved_counters::restore(&mut self.plane, &mut self.ports, counted);
     }
 
@@ -46,11 +46,11 @@ impl Switch {
     }
 
     /// Completes a hot restart after the old process has exited.
-    pub fn settle_in(&mut self) -> Result<(), SwitchError> {
-        self.ports.settle_in(&mut self.plane)?;
+    pub fn complete_hot_restart(&mut self) -> Result<(), SwitchError> {
+        self.ports.complete_hot_restart(&mut self.plane)?;
         self.parents.apply(self.inventory.model(), &self.plane, &self.ports, true);
         self.update_isolation();
-        self.plane.follow_ports(&mut self.ports, false)?;
+        self.plane.update_offload_ports(&mut self.ports, false)?;
         self.ports.open();
         Ok(())
     }

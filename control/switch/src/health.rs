@@ -27,7 +27,7 @@ impl Switch {
         backend: &BackendTarget,
         status: BackendStatus,
     ) -> Option<Health> {
-        self.finding(&service.spec.name, backend).map(Health::from).or_else(|| {
+        self.check_result(&service.spec.name, backend).map(Health::from).or_else(|| {
             let host = self.inventory.model().host(service.segment, backend);
             let host = host.filter(|_| status.is_failing)?;
             Some(Health { is_up: false, last: format!("reported by {host}") })

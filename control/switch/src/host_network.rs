@@ -66,12 +66,12 @@ impl HostNetwork {
 
     /// Why the host has no route to a subnet of a network, if it should have one.
     pub fn conflict(&self, network: &str, prefix: IpNet) -> Option<&Conflict> {
-        self.host.choice().conflicts.get(&Candidate { network: network.to_owned(), prefix })
+        self.host.route_choice().conflicts.get(&Candidate { network: network.to_owned(), prefix })
     }
 
     /// Whether the host has a route to a subnet of a network.
     pub fn has_route(&self, network: &str, prefix: IpNet) -> bool {
-        self.host.choice().routed.get(&prefix).is_some_and(|owner| owner == network)
+        self.host.route_choice().routed.get(&prefix).is_some_and(|owner| owner == network)
     }
 
     /// The setup that is applied to the kernel.
@@ -80,14 +80,14 @@ impl HostNetwork {
     }
 
     /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
-    pub fn follow(&mut self, model: &Model, has_devices: bool) {
+    pub fn apply_model(&mut self, model: &Model, has_devices: bool) {
         let desired = desired_setup(model, &self.settings, self.routes(), |_| true);
         self.apply(model, desired, has_devices);
     }
 
     /// Applies the current setup again.
-    pub fn renew(&mut self) {
-        self.host.renew();
+    pub fn reapply(&mut self) {
+        self.host.reapply();
     }
 
     /// Deletes the kernel's outdated conntrack entries now. Call it before the process ends.
@@ -140,7 +140,7 @@ impl HostNetwork {
     }
 
     fn routes(&self) -> HostRoutes<'_> {
-        HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
+        HostRoutes { routed: &self.host.route_choice().routed, shared: self.host.shared_networks() }
     }
 
     fn apply(&mut self, model: &Model, desired: Option<HostSetup>, has_devices: bool) {
@@ -158,10 +158,10 @@ impl HostNetwork {
 
 impl Switch {
     /// Reapplies the host's rules and routes for egress and published ports.
-    pub fn renew_way_out(&mut self) {
+    pub fn reapply_host_rules(&mut self) {
         self.host_network.keeps_previous_rules = false;
         self.host_updater().apply();
-        self.host_network.renew();
+        self.host_network.reapply();
     }
 
     pub(crate) fn host_updater(&mut self) -> HostUpdater<'_> {
@@ -209,7 +209,7 @@ impl HostUpdater<'_> {
         let host = &mut self.host_network.host;
         // At startup, a newly created device may replace an endpoint that was removed while heddle
         // was down.
-        if self.model.networks.is_empty() && !self.plane.is_heir() {
+        if self.model.networks.is_empty() && !self.plane.is_taking_over() {
             for change in added {
                 let Change::EndpointAdded(endpoint) = change else { continue };
                 let device = self.ports.port(endpoint.id).map(|port| &port.device);
@@ -269,7 +269,7 @@ impl HostUpdater<'_> {
         if has_changed || is_due || is_rerouted {
             self.apply();
             if let Some(underlay) = &model.underlay {
-                self.ports.relay(self.plane, underlay, model)?;
+                self.ports.update_underlay(self.plane, underlay, model)?;
             }
         }
         Ok(())
@@ -303,7 +303,7 @@ impl HostUpdater<'_> {
             &setup::candidates(model),
             &peer_ips(model),
         );
-        self.paths.host_routes = Arc::new(host.choice().routed.clone());
+        self.paths.host_routes = Arc::new(host.route_choice().routed.clone());
         self.paths.shared_link_networks = Arc::new(host.shared_networks().clone());
         has_changed
     }
@@ -333,7 +333,7 @@ impl HostUpdater<'_> {
         HostDevices {
             has_shared_link: model.endpoints.get(OUTSIDE).is_some_and(|port| self.has_device(port)),
             open_taps: host_ports.filter(|port| self.has_device(port)).count(),
-            uses_xdp: underlay.is_some_and(Port::is_raw),
+            uses_xdp: underlay.is_some_and(Port::uses_af_xdp),
         }
     }
 
@@ -344,7 +344,7 @@ impl HostUpdater<'_> {
     }
 
     fn has_device(&self, endpoint: &Endpoint) -> bool {
-        self.ports.port(endpoint.id).and_then(Port::served).is_some()
+        self.ports.port(endpoint.id).and_then(Port::open_generation).is_some()
     }
 }
 
@@ -375,7 +375,7 @@ fn peer_ips(model: &Model) -> Vec<IpAddr> {
 fn affects_routes(change: &Change) -> bool {
     match change {
         Change::PeerChanged { old, new } => !old.spec.addresses().eq(new.spec.addresses()),
-        other => other.is_of_sharing(),
+        other => other.affects_shared_networks(),
     }
 }
 

@@ -22,6 +22,8 @@
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -97,6 +99,7 @@ pub struct Switch {
     /// The ports with a device.
     pub ports: Ports,
     /// The static SAs of the configuration file. A new value takes effect when the next plan is applied.
+    #[doc(alias = "static_sas")]
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
@@ -146,7 +149,7 @@ impl Switch {
         plane.hold_packets()?;
         cores::warn_of_unpinned(&plane, &cores)?;
         plane.fences.restore(&config.host.state);
-        plane.names().access().lock().store_in(&config.host.state.join("resolved"));
+        plane.dns_server().access().lock().store_in(&config.host.state.join("resolved"));
         Ok(Self {
             access: access::AccessControl::default(),
             inventory: Inventory::default(),
@@ -188,11 +191,11 @@ impl Switch {
     }
 
     /// The next hops, path MTUs and SAs of all peers.
-    pub fn ways(&self) -> &PeerPaths {
+    pub fn peer_paths(&self) -> &PeerPaths {
         &self.peers.paths
     }
 
-    /// Plans the changes that lead to `desired`, for [`Switch::carry_out`].
+    /// Plans the changes that lead to `desired`, for [`Switch::apply_plan`].
     /// An error lists every problem found.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
         let errors =
@@ -201,13 +204,13 @@ impl Switch {
             return Err(SwitchError::Plan(errors));
         }
         let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
-        self.inventory.plan_over(desired, &link, since_epoch()).map_err(SwitchError::Plan)
+        self.inventory.plan_with_link(desired, &link, since_epoch()).map_err(SwitchError::Plan)
     }
 
     /// Plans a change of one object incrementally, without querying the underlay's device. `None`
     /// if it needs a full plan. An error lists every problem found.
-    pub fn step(&self, step: &Step) -> Result<Option<Plan>, Vec<PlanError>> {
-        self.inventory.step(step, since_epoch())
+    pub fn plan_incremental(&self, step: &Step) -> Result<Option<Plan>, Vec<PlanError>> {
+        self.inventory.plan_incremental(step, since_epoch())
     }
 
     /// MAC addresses that were recently seen on two ports.
@@ -243,7 +246,7 @@ impl Switch {
         self.update_isolation();
         self.peers.next_hops.close();
         self.plane.conntrack.tables.discard();
-        if let Err(error) = self.plane.backstage_mut().remove() {
+        if let Err(error) = self.plane.port_resources_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");
         }
         Ok(())

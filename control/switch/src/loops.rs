@@ -87,7 +87,7 @@ impl Loops {
                 Notice::LoopProbe { host: self.host(), token: self.token(*port), hops: MAX_HOPS };
             Some(self.outgoing(&probe, Egress { port: *port, segment }))
         });
-        plane.say(probes.collect());
+        plane.send_from_host_stack(probes.collect());
     }
 
     /// Handles a probe that has arrived on the port `from`. Returns whether a port is newly blocked.
@@ -139,7 +139,7 @@ impl Loops {
         let egresses = cards.filter_map(|port| {
             Some(Egress { port, segment: shared_segment(&tables, port, from)? })
         });
-        plane.say(egresses.map(|egress| self.outgoing(probe, egress)).collect());
+        plane.send_from_host_stack(egresses.map(|egress| self.outgoing(probe, egress)).collect());
     }
 
     fn outgoing(&self, probe: &Notice, egress: Egress) -> Outgoing {

@@ -22,11 +22,11 @@ impl Switch {
 
     /// Processes received IGMP and MLD messages and expired timers. Returns whether more messages may
     /// be waiting.
-    pub fn listen(&mut self) -> Result<bool, SwitchError> {
+    pub fn process_multicast_events(&mut self) -> Result<bool, SwitchError> {
         let now = Duration::from(self.plane.now());
         let mut message_count = 0;
         while message_count < POLL_BUDGET
-            && let Some(event) = self.plane.hear()
+            && let Some(event) = self.plane.next_multicast_message()
         {
             self.snooper.hear(event.host, event.from, &event.heard, now);
             message_count += 1;
@@ -36,7 +36,7 @@ impl Switch {
         if !updates.is_empty() {
             self.plane.publish(compile::listen(&self.plane.tables(), &updates))?;
         }
-        self.plane.say(self.snooper.outgoing());
+        self.plane.send_from_host_stack(self.snooper.outgoing());
         Ok(message_count == POLL_BUDGET)
     }
 
@@ -50,14 +50,14 @@ impl Switch {
         underlay: Option<PortId>,
     ) -> Result<(), SwitchError> {
         let tables = self.plane.tables();
-        let open_count = |port| self.ports.port(port)?.served();
+        let open_count = |port| self.ports.port(port)?.open_generation();
         let underlay = underlay.and_then(open_count);
         let port_state = |port, kind| match kind {
             PortKind::Endpoint => open_count(port),
             PortKind::Peer => underlay.filter(|_| has_next_hop(&tables, port)),
         };
         self.snooper.attend(underlay, port_state, self.plane.now().into());
-        self.listen().map(drop)
+        self.process_multicast_events().map(drop)
     }
 }
 

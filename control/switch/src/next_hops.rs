@@ -36,8 +36,9 @@ impl NextHopTracker {
         paths: &mut PeerPaths,
     ) -> Rerouted {
         // Also resolve next hops while the underlay switches between UDP sockets and AF_XDP: both accept complete outer headers.
-        let needs_next_hops =
-            |port: &&Port| port.is_raw() || port.is_behind() || port.has_xdp_unreachable_peer();
+        let needs_next_hops = |port: &&Port| {
+            port.uses_af_xdp() || port.has_pending_io_change() || port.has_xdp_unreachable_peer()
+        };
         let underlay = model.underlay.as_ref();
         let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(needs_next_hops);
         let Some((underlay, port)) = underlay.zip(port) else {
@@ -53,15 +54,15 @@ impl NextHopTracker {
         for (peer, route) in changes.iter() {
             self.record_route(*peer, route);
         }
-        if !port.is_raw() && self.xdp_unreachable_peer(model).is_some() {
+        if !port.uses_af_xdp() && self.xdp_unreachable_peer(model).is_some() {
             return leave_to_sockets(paths);
         }
         if let Err(error) = self.update_external_hops(underlay, paths) {
             tracing::warn!(%error, "cannot refresh routes to external hosts");
         }
-        let is_reset = has_started || paths.are_of_sockets();
+        let is_reset = has_started || paths.uses_kernel_routing();
         if is_reset {
-            paths.forget_hops();
+            paths.use_own_next_hops();
             for (peer, route) in &self.routes {
                 paths.set(*peer, route.clone());
             }
@@ -137,8 +138,8 @@ impl NextHopTracker {
     ) -> Result<(), netlink::Error> {
         let Some((_, monitor)) = &mut self.monitor else { return Ok(()) };
         if !underlay.spec.direct_return {
-            if paths.beyond().is_some() {
-                paths.look_beyond(None);
+            if paths.external_next_hops().is_some() {
+                paths.set_external_next_hops(None);
                 monitor.look_away()?;
             }
             return Ok(());
@@ -146,7 +147,7 @@ impl NextHopTracker {
         let addresses: Vec<_> = underlay.addresses().collect();
         if let Some(external_routes) = monitor.look_beyond(&addresses)? {
             match &external_routes {
-                Ok(_) if paths.beyond().is_some() => {}
+                Ok(_) if paths.external_next_hops().is_some() => {}
                 Ok(_) => {
                     let device = &underlay.spec.device;
                     tracing::info!(device, "direct server return is active");
@@ -155,7 +156,7 @@ impl NextHopTracker {
                     tracing::warn!(%reason, "replies return through the ingress host instead of directly")
                 }
             }
-            paths.look_beyond(external_routes.ok());
+            paths.set_external_next_hops(external_routes.ok());
         }
         Ok(())
     }
@@ -166,8 +167,8 @@ impl NextHopTracker {
 }
 
 fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
-    paths.look_beyond(None);
-    if paths.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
+    paths.set_external_next_hops(None);
+    if paths.use_kernel_routing() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
 pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer> {

@@ -47,7 +47,7 @@ impl Parents {
         has_link_events: bool,
     ) {
         // Do not change bridges during a hot restart: an old process of a released version has sockets bound to the bridge device.
-        if !plane.is_heir() {
+        if !plane.is_taking_over() {
             self.bridges.update(model, has_link_events);
         }
         ipvlan::update(&mut self.ipvlan_filters, model);

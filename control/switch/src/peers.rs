@@ -26,7 +26,7 @@ pub(crate) struct PeerTracker {
 
 impl Switch {
     /// Applies a peer's new path MTU.
-    pub fn resize(&mut self, change: PathChange) -> Result<(), SwitchError> {
+    pub fn set_path_mtu(&mut self, change: PathChange) -> Result<(), SwitchError> {
         let PathChange { peer, mtu, state } = change;
         let model = self.inventory.model();
         let Some(config::Peer { name, .. }) = peer_by_port(model, peer) else { return Ok(()) };
@@ -43,21 +43,21 @@ impl Switch {
     }
 
     /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the model has not.
-    pub fn secure(&mut self) -> Result<(), SwitchError> {
+    pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
-        let changed_peers = self.peers.paths.secure(model, &self.manual, since_epoch());
+        let changed_peers = self.peers.paths.install_static_sas(model, &self.manual, since_epoch());
         self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
     /// Installs negotiated SAs, and confirms each batch once all workers use it.
-    pub fn agree(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
+    pub fn install_negotiated_sas(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         // The peer may have been removed during the key exchange.
         let has_peer =
             |batch: &Batch| model.peers.values().any(|peer| PeerId::from(&**peer) == batch.peer);
         let batches: Vec<_> = batches.into_iter().filter(has_peer).collect();
         for batch in &batches {
-            self.peers.paths.agree(batch.peer, &batch.commands);
+            self.peers.paths.apply_sa_commands(batch.peer, &batch.commands);
         }
         let peers = batches.iter().map(|batch| batch.peer.port).collect();
         self.peers.publish(&mut self.plane, model, &Rerouted::Peers(peers))?;
@@ -128,7 +128,7 @@ impl PeerTracker {
         let Some(underlay) = &model.underlay else { return Ok(()) };
         let peer = self.next_hops.xdp_unreachable_peer(model);
         ports.set_xdp_unreachable_peer(underlay.id, peer);
-        if ports.take_in_published(plane, underlay.id)? {
+        if ports.update_underlay_io(plane, underlay.id)? {
             self.update_next_hops(plane, ports, model)?;
         }
         Ok(())

@@ -15,18 +15,18 @@ use crate::{Switch, SwitchError};
 
 impl Switch {
     /// Does the periodic maintenance. Call it about once a second.
-    pub fn tend(&mut self) -> Result<(), SwitchError> {
+    pub fn maintain(&mut self) -> Result<(), SwitchError> {
         self.plane.sweep()?;
         self.maintain_access();
-        let plan = self.inventory.pass(since_epoch());
-        self.carry_out_if_any(plan)?;
+        let plan = self.inventory.plan_drain_timeouts(since_epoch());
+        self.apply_plan_if_any(plan)?;
         let model = self.inventory.model();
         self.plane.maintain_connections(!model.services.is_empty())?;
         self.peers.pmtu.note_traffic(model, &self.plane);
         self.conntrack_usage.recount(&self.plane, model);
         self.conntrack_usage.enforce_quotas(&mut self.plane, &self.ports)?;
         let now = self.plane.now().tick();
-        self.duplicates.follow(self.plane.duplicates(), model, now);
+        self.duplicates.read_events(self.plane.duplicates(), model, now);
         self.spoofing.sample(&self.ports, model, now);
         self.loops.probe(&self.plane, &self.ports, model, &self.duplicates);
         self.update_link_states()
@@ -45,12 +45,12 @@ impl Switch {
         Arc::clone(&self.change_signal)
     }
 
-    /// Whether a packet was sent to any peer in the last five seconds, as of the last call of [`Switch::tend`].
+    /// Whether a packet was sent to any peer in the last five seconds, as of the last call of [`Switch::maintain`].
     pub fn has_sent_to_peers(&self) -> bool {
         self.peers.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
-    /// Whether [`Switch::look_after`] must be called several times a second, even without model changes or netlink events.
+    /// Whether [`Switch::reconcile_devices`] must be called several times a second, even without model changes or netlink events.
     pub fn needs_polling(&self) -> bool {
         let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
         self.snooper().has_member_timer_before(deadline)
@@ -61,17 +61,17 @@ impl Switch {
 
     /// Reconciles ports, the host's configuration and next hops with the kernel's state. Returns true if the model must be planned again,
     /// because a link event has changed the underlay's device.
-    pub fn look_after(&mut self) -> Result<bool, SwitchError> {
+    pub fn reconcile_devices(&mut self) -> Result<bool, SwitchError> {
         // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
         let (events, opened) = self.ports.reconcile(&self.plane)?;
         let has_link_events = !events.is_empty();
         self.path_watcher.has_link_events |= has_link_events;
         self.reconcile_isolation(&events);
         let transit_has_changed = self.plane.transit_index().is_some_and(|id| events.concern(id));
-        self.plane.follow_ports(&mut self.ports, transit_has_changed)?;
+        self.plane.update_offload_ports(&mut self.ports, transit_has_changed)?;
         self.update_link_states()?;
         // Until here, offloaded flows still led to the devices that these ports had before.
-        self.ports.raise(&self.plane, &opened);
+        self.ports.raise_carriers(&self.plane, &opened);
         self.ports.store_queues(&self.plane);
         self.plane.sweep_flows();
         self.reconcile_access(has_link_events)?;
@@ -106,7 +106,7 @@ impl Switch {
 
     fn reconcile_isolation(&mut self, events: &LinkEvents) {
         // A hot restart can still fail, and an old process of a released version would never remove the filters.
-        if !self.plane.is_heir() {
+        if !self.plane.is_taking_over() {
             self.isolation.reconcile(events, self.host_network.settings.firewall);
         }
     }

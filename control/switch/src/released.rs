@@ -1,5 +1,7 @@
 //! Released items that heddle no longer uses. `tests/released` lists what has to stay.
 
+mod methods;
+
 use hostnet::{Networks, Setup};
 use model::Model;
 

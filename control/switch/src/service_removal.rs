@@ -1,5 +1,5 @@
 //! Resets the TCP connections of a service, or of some of its ports, before they are removed. The caller can then wait for the resets
-//! without blocking the control thread. [`Switch::carry_out`] blocks for the connections that remain.
+//! without blocking the control thread. [`Switch::apply_plan`] blocks for the connections that remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,12 +36,16 @@ impl Switch {
         let removed_services = services.iter().filter(|(_, next)| next.is_none());
         let removed_names: BTreeSet<_> = removed_services.map(|(name, _)| name.clone()).collect();
         if let Some(plan) = self.inventory.fail_backends(&removed_names) {
-            let next_tables =
-                compile::apply(&self.plane.tables(), &plan.changes, plan.next.model(), self.ways());
+            let next_tables = compile::apply(
+                &self.plane.tables(),
+                &plan.changes,
+                plan.next.model(),
+                self.peer_paths(),
+            );
             aborted_entries = self.plane.abort_connections(&next_tables);
             if !aborted_entries.is_empty() {
                 self.health.closed.extend(removed_names);
-                self.carry_out(plan)?;
+                self.apply_plan(plan)?;
             }
         }
         if services.values().any(Option::is_some) {
@@ -62,8 +66,8 @@ impl Switch {
     pub fn reopen_services(&mut self, names: &BTreeSet<String>) -> Result<(), SwitchError> {
         let closed =
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();
-        let plan = self.inventory.judge(&closed, |_, _| Some(false));
-        self.carry_out_if_any(plan)?;
+        let plan = self.inventory.plan_backend_health(&closed, |_, _| Some(false));
+        self.apply_plan_if_any(plan)?;
         let tables = self.plane.tables();
         let reopened = names.iter().map(|name| (name.clone(), None));
         let next_tables =

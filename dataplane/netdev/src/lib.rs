@@ -15,6 +15,8 @@
 //! | `ethtool.rs` | SIOCETHTOOL | the buffer has the length that the request states |
 //! | `netns.rs` | unshare(2) | it runs on a thread of its own |
 //! | `sockopt.rs` | socket options | the arguments outlive the call, and have their stated lengths |
+//!
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
 
 #![deny(unsafe_code)]
 

@@ -176,7 +176,7 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Processes deferred packets and messages from other workers. Returns whether there were any.
-    pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
+    pub fn process_pending(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut had_work = self.process_deferred(batch, now);
         for index in 0..self.rings.from.len() {
             self.pipeline.begin(now);
@@ -199,14 +199,14 @@ impl<P: Pipeline> Engine<P> {
         had_work
     }
 
-    /// When [`Engine::run_errands`] will process the deferred packets, if there are any.
-    pub fn held_until(&self) -> Option<Nanos> {
+    /// When [`Engine::process_pending`] will process the deferred packets, if there are any.
+    pub fn deferred_until(&self) -> Option<Nanos> {
         (!self.rings.held.is_empty()).then(|| self.pipeline.held_until())
     }
 
     /// Processes the deferred packets again if they are due, and returns whether it did.
     fn process_deferred(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        if self.held_until().is_none_or(|due| now < due) {
+        if self.deferred_until().is_none_or(|due| now < due) {
             return false;
         }
         self.pipeline.begin(now);

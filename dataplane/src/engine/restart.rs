@@ -35,7 +35,7 @@ impl<P: Pipeline> Engine<P> {
                 had_work = true;
             }
         }
-        had_work |= self.run_errands(batch, now);
+        had_work |= self.process_pending(batch, now);
         self.flush();
         while let Some(packet) = self.rings.held.pop() {
             self.drop_packet(drops::NO_QUEUE, packet);
@@ -48,7 +48,7 @@ impl<P: Pipeline> Engine<P> {
     ///
     /// # Errors
     /// If the process is out of file descriptors.
-    pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
+    pub fn export_queues(&self) -> io::Result<Vec<QueueHandoff>> {
         let mut handoffs = Vec::new();
         for port in (0..=u16::MAX).map(PortId).take(self.port_states.len()) {
             let files = self.descriptors(port)?;

@@ -136,7 +136,7 @@ impl Fields {
     }
 
     /// Source and destination MAC address.
-    pub fn stations(&self) -> [MacAddr; 2] {
+    pub fn mac_addresses(&self) -> [MacAddr; 2] {
         [MacAddr(self.macs[1]), MacAddr(self.macs[0])]
     }
 

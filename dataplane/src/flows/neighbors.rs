@@ -51,13 +51,13 @@ unsafe impl Atomics for SharedLayout {}
 impl Neighbor {
     /// Tells the sender of the packets `matched` that `address` is at their destination MAC address.
     pub fn address(matched: &Fields, address: IpAddr) -> Self {
-        Self { key: matched.resolution_key(address), mac: matched.stations()[1] }
+        Self { key: matched.resolution_key(address), mac: matched.mac_addresses()[1] }
     }
 
     /// Confirms any address that the sender of the packets `matched` asks their destination MAC address for. That keeps its entry for a
     /// router whose address is unknown.
     pub fn next_hop(matched: &Fields) -> Self {
-        Self { key: matched.link_key(), mac: matched.stations()[1] }
+        Self { key: matched.link_key(), mac: matched.mac_addresses()[1] }
     }
 
     /// Answers the probes of the peer at this end of a flow; `None` if it is no tunnel.

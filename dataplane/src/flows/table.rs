@@ -353,7 +353,7 @@ impl Table {
 
     /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
     /// delays its flow's activation.
-    pub fn settle(&self, FlowHash { backlog_row, any_ports, exact_ports }: FlowHash) {
+    pub fn complete_miss(&self, FlowHash { backlog_row, any_ports, exact_ports }: FlowHash) {
         for hash in [any_ports, exact_ports] {
             let backlog_column = (hash >> 56) as usize;
             self.shared.backlogs[backlog_row * BACKLOG_COLUMNS + backlog_column]
@@ -364,7 +364,7 @@ impl Table {
 
     /// Resets each slow-path backlog counter that has not changed since the last call: its packets were dropped by a full socket, so no
     /// worker will ever count them. `previous` stores the counters between calls.
-    pub fn write_off(&self, previous: &mut Vec<u64>) {
+    pub fn reset_stalled_backlogs(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared.backlogs;
         previous.resize(backlogs.len(), 0);
         for (SlowPathBacklog { missed, forwarded }, previous) in backlogs.iter().zip(previous) {
@@ -456,7 +456,7 @@ impl<'t> Entry<'t> {
     }
 
     /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow with wildcard ports.
-    pub fn ending(&self) -> u8 {
+    pub fn fin_flag(&self) -> u8 {
         self.slot.events.load(Relaxed).to_le_bytes()[0]
     }
 
@@ -500,7 +500,7 @@ impl<'t> Entry<'t> {
     }
 
     /// The flow's userspace metadata.
-    pub const fn notes(&self) -> &'t Notes {
+    pub const fn metadata(&self) -> &'t Notes {
         &self.slot.notes
     }
 

@@ -222,7 +222,7 @@ impl<P: Pipeline> Worker<P> {
         for index in 0..self.always_polled_ports.len() {
             had_work |= self.poll_port(self.always_polled_ports[index], BATCH, now);
         }
-        had_work |= self.engine.run_errands(&mut self.batch, now);
+        had_work |= self.engine.process_pending(&mut self.batch, now);
         self.engine.flush();
         self.engine.pool().collect();
         had_work | self.run_commands()
@@ -284,7 +284,7 @@ impl<P: Pipeline> Worker<P> {
         } else {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
-            let timeout = engine.held_until().map(|due| due.since(started).into());
+            let timeout = engine.deferred_until().map(|due| due.since(started).into());
             // An interrupted wait (EINTR) is treated as a wait without events.
             let result = engine.pipeline().offline(|| poll.poll(events, timeout));
             self.mark_readable(events, result.is_ok());
@@ -375,7 +375,7 @@ impl<P: Pipeline> Worker<P> {
     fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         // Process pending messages for this port now, so that they cannot reach a later port with the same number.
         let now = self.now();
-        self.engine.run_errands(&mut self.batch, now);
+        self.engine.process_pending(&mut self.batch, now);
         for device in self.engine.queue(port).map(Port::readiness).unwrap_or_default() {
             // Deregister from epoll explicitly, since a duplicate of the queue's descriptor would keep it registered after closing.
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));

@@ -5,6 +5,8 @@
 //! `Display`, tests. The structs are views: `Header::ref_from_prefix(bytes)` (zerocopy) checks
 //! the length once, and nothing after it can fail. Multi-byte fields are in network order and
 //! convert with `get` and `set`; nowhere outside this crate does wire order exist.
+//!
+//! This crate is meant for other programs too.
 
 #![forbid(unsafe_code)]
 

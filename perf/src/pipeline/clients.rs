@@ -73,7 +73,7 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
         let lookup = Lookup { segment, protocol: protocol::TCP, client, way: target };
         for event in [Event::Answered, Event::Spoken] {
             let entry = table.find(&lookup, Tick(0));
-            entry.into_iter().for_each(|entry| entry.note(event, Tick(0)));
+            entry.into_iter().for_each(|entry| entry.update(event, Tick(0)));
         }
     }
     Ok(table)

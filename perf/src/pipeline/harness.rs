@@ -239,9 +239,9 @@ impl Harness {
     /// The pipeline steps of one of the workload's packets, from its trace.
     pub fn steps(&mut self) -> Vec<String> {
         let (producer, mut events) = RingBuffer::new(1024);
-        self.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
+        self.engine.pipeline().set_tracer(Some(Tracer::new(Filter::default(), producer)));
         self.run_batch(1);
-        self.engine.pipeline().follow(None);
+        self.engine.pipeline().set_tracer(None);
         let mut step_names: Vec<String> =
             std::iter::from_fn(|| events.pop().ok()).map(step_name).collect();
         step_names.dedup();
@@ -374,7 +374,7 @@ mod tests {
     fn trace_events_of_one_packet_are_contiguous_in_a_batch() {
         let mut harness = Harness::new(Workload::named("bridge-learned-64").unwrap()).unwrap();
         let (producer, mut events) = RingBuffer::new(1024);
-        harness.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
+        harness.engine.pipeline().set_tracer(Some(Tracer::new(Filter::default(), producer)));
         let port = harness.load(67);
         harness.process(port);
         let events: Vec<String> = std::iter::from_fn(|| events.pop().ok()).map(step_name).collect();

@@ -70,7 +70,7 @@ impl<'t> Acls<'t> {
     /// cannot be inferred from addresses since those can be forged; and the domain that has allowed it.
     #[inline(always)]
     pub(super) fn stamp(self, initial_direction: Direction, domain: DomainTag) -> MacAddr {
-        let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
+        let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::content_hash);
         let hash = hash_of(self.endpoint_acl) ^ hash_of(self.network_acl).rotate_left(24);
         let word = hash << 1 | u64::from(initial_direction == Direction::Sent);
         MacAddr::from_u64(word & self.edition_mask() | u64::from(domain) << 32)
@@ -119,7 +119,7 @@ impl<'t> Acls<'t> {
             }
         }
         let Judgement { rule: number, is_of_network: of_network, allows, .. } = judgement;
-        state.tell::<T>(|| TraceEvent::Ruled { number, of_network, allows });
+        state.trace::<T>(|| TraceEvent::Ruled { number, of_network, allows });
         judgement
     }
 

@@ -196,11 +196,11 @@ fn track_flow<T: Trace>(
             if acls.is_current(
                 entry.connection.station,
                 packet.first_of_flow(is_original).direction,
-            ) && (!is_syn || is_original && !entry.phase().is_over()) =>
+            ) && (!is_syn || is_original && !entry.phase().is_closed()) =>
         {
-            entry.note(Event::of(flags, is_original), state.tick);
+            entry.update(Event::of(flags, is_original), state.tick);
             state.flows.add_bytes(entry.meter(), direction == Direction::Received, bytes);
-            state.tell::<T>(|| TraceEvent::Followed);
+            state.trace::<T>(|| TraceEvent::Followed);
             return true;
         }
         // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's hit counter.
@@ -256,13 +256,13 @@ fn store_flow(
     let Tuple { port, protocol, ends, .. } = *packet;
     if let Some((entry, was_original)) = find_flow(state, port, protocol, &ends) {
         if was_original == is_original {
-            entry.move_to(stamp);
-            entry.note(Event::of(flags, is_original), state.tick);
+            entry.set_mac(stamp);
+            entry.update(Event::of(flags, is_original), state.tick);
             return;
         }
         entry.end();
     }
-    if tables.remembers_more_of(port) {
+    if tables.has_acl_flow_quota(port) {
         // If the table is full or busy, the flow's next packet is evaluated again.
         let connection = flow_entry(port, protocol, &packet.first_of_flow(is_original).ends, stamp);
         let inserted = state.flows.insert(&connection, state.tick);

@@ -39,7 +39,7 @@ pub fn admit<T: Trace>(
     if addresses.is_to_group() {
         storm_control(state, from.port)?;
     }
-    state.tell::<T>(|| TraceEvent::Admitted);
+    state.trace::<T>(|| TraceEvent::Admitted);
     Continue(())
 }
 
@@ -57,7 +57,7 @@ pub fn storm_control(state: &WorkerState, port: &Port) -> Step {
 #[cold]
 fn drop_spoofed_mac(state: &WorkerState, tables: &Tables, from: &Origin<'_>, source: u64) -> Step {
     if let Some((key, owner)) = bridge::owner(tables, from, source) {
-        state.note(bridge::misplaced(key, from, Some(owner)));
+        state.record_duplicate(bridge::misplaced(key, from, Some(owner)));
     }
     drop(drops::SPOOFED_MAC)
 }

@@ -28,7 +28,7 @@ pub(crate) fn send_to_kernel<T: Trace>(
     if let Break(verdict) = too_big::answer::<T>(state, from, (egress, tables.port(port)), packet) {
         return verdict;
     }
-    state.tell::<T>(|| TraceEvent::Station(port));
+    state.trace::<T>(|| TraceEvent::Station(port));
     Verdict::Forward(egress)
 }
 

@@ -82,10 +82,10 @@ pub(crate) fn learn_source<T: Trace>(
     key: Key,
 ) -> Step {
     let entry = Entry { port: from.id, generation: from.port.generation };
-    if !state.fdb.knows(key, entry, state.tick) {
+    if !state.fdb.is_fresh(key, entry, state.tick) {
         return learn_slow::<T>(state, tables, from, key, entry);
     }
-    state.tell::<T>(|| TraceEvent::Learned(Learned::Known));
+    state.trace::<T>(|| TraceEvent::Learned(Learned::Known));
     Continue(())
 }
 
@@ -100,7 +100,7 @@ fn learn_slow<T: Trace>(
     entry: Entry,
 ) -> Step {
     if let Some((_, owner)) = owner(tables, from, key.mac().to_u64()) {
-        state.note(misplaced(key, from, Some(owner)));
+        state.record_duplicate(misplaced(key, from, Some(owner)));
         return Break(Verdict::Drop(drops::MISPLACED));
     }
     if probe::is_forecasting() {
@@ -108,13 +108,15 @@ fn learn_slow<T: Trace>(
     }
     let learn_result = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
     count_learning(&state.learning, learn_result);
-    state.tell::<T>(|| TraceEvent::Learned(learn_result));
+    state.trace::<T>(|| TraceEvent::Learned(learn_result));
     let duplicate_event =
         |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };
     match learn_result {
-        Learned::Moved { from } => state.note(duplicate_event(Some(from), Outcome::Moved)),
+        Learned::Moved { from } => {
+            state.record_duplicate(duplicate_event(Some(from), Outcome::Moved))
+        }
         Learned::Damped { at: held_port, until } => {
-            state.note(duplicate_event(Some(held_port), Outcome::Damped(until)));
+            state.record_duplicate(duplicate_event(Some(held_port), Outcome::Damped(until)));
             return Break(Verdict::Drop(drops::DAMPED));
         }
         _ => {}
@@ -159,7 +161,7 @@ pub fn forward<'t, T: Trace>(
     let egress_port = Location::lookup(tables, state.fdb.view(), state.tick, from.ageing, key)
         .and_then(|location| {
             let (port, row) = location.port(tables, from.segment)?;
-            state.tell::<T>(|| {
+            state.trace::<T>(|| {
                 if location.is_learned() {
                     TraceEvent::Heard(port)
                 } else {
@@ -177,7 +179,7 @@ pub fn forward<'t, T: Trace>(
             Continue((Egress { port, segment: from.segment }, to))
         }
         None => {
-            state.tell::<T>(|| TraceEvent::Unknown(key.mac()));
+            state.trace::<T>(|| TraceEvent::Unknown(key.mac()));
             anti_spoof::storm_control(state, from.port)?;
             flood_verdict
         }

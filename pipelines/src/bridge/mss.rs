@@ -39,7 +39,7 @@ pub fn limit<T: Trace>(state: &mut WorkerState, mtu: Mtu, packet: &mut Packet) {
     if packet.layers.protocol == protocol::TCP
         && let Some(mss) = lower_mss(mtu.bytes(), packet)
     {
-        state.tell::<T>(|| TraceEvent::Clamped(mss));
+        state.trace::<T>(|| TraceEvent::Clamped(mss));
     }
 }
 

@@ -49,7 +49,8 @@ pub fn forward<R, T: Trace>(
     }
     let Some(group) = group_address(packet) else { return flood_verdict };
     let member_list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
-    state.tell::<T>(|| TraceEvent::Group { group: group.into(), known: member_list != NO_MEMBERS });
+    state
+        .trace::<T>(|| TraceEvent::Group { group: group.into(), known: member_list != NO_MEMBERS });
     Break(Verdict::Flood(from.segment, member_list))
 }
 

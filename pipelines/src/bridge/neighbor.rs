@@ -63,7 +63,7 @@ fn answer_request<T: Trace>(
                 return Continue(());
             }
             let kind = packet.layers.kind;
-            state.tell::<T>(|| TraceEvent::Resolved { kind, mac });
+            state.trace::<T>(|| TraceEvent::Resolved { kind, mac });
             Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
         }
         None => match unknown {

@@ -72,7 +72,7 @@ fn untag<T: Trace>(state: &mut WorkerState, segment: SegmentId, packet: &mut Pac
         packet.layers.marking = tag.marking();
         vid = tag.vid();
     }
-    state.tell::<T>(|| TraceEvent::Vlan { vid, segment });
+    state.trace::<T>(|| TraceEvent::Vlan { vid, segment });
     Continue(())
 }
 
@@ -101,7 +101,7 @@ pub fn leave<T: Trace>(
         Tagging::Native(_) if begins_with_tag(packet) => return drop(drops::NATIVE_TAG),
         Tagging::Native(_) => {}
     }
-    state.tell::<T>(|| TraceEvent::Tagged(tagging));
+    state.trace::<T>(|| TraceEvent::Tagged(tagging));
     Continue(())
 }
 

@@ -118,7 +118,7 @@ impl<'t> Origin<'t> {
             unknown_neighbor: segment_row.and_then(|row| row.unknown_neighbor),
             guarded: segment_row.is_some_and(|row| row.guarded),
             services: segment_row.and_then(|row| row.services.as_deref()),
-            sealed: port.role.seals(segment),
+            sealed: port.role.encrypts(segment),
             outer,
             receiving_port,
             origin_key,
@@ -140,13 +140,13 @@ impl<'t> Origin<'t> {
         }
     }
 
-    /// Whether the packets passed to [`Origin::follow`] came from more than one ingress port or segment.
-    pub fn has_turned(&self) -> bool {
+    /// Whether the packets passed to [`Origin::advance`] came from more than one ingress port or segment.
+    pub fn has_several_ports(&self) -> bool {
         self.is_mixed_run
     }
 
     /// Whether any of the ports seen so far has a [policy](crate::acl).
-    pub fn is_ruled(&self) -> bool {
+    pub fn has_policy(&self) -> bool {
         self.has_policy
     }
 
@@ -157,7 +157,7 @@ impl<'t> Origin<'t> {
 
     /// Updates the origin for the next packet. Returns true if the packet's port has a single origin, and so no outer headers.
     #[inline(always)]
-    pub fn follow(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
+    pub fn advance(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
         let is_access_port = self.access_port == packet.in_port;
         if !is_access_port {
             self.update(tables, packet);

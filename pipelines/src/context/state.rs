@@ -153,19 +153,19 @@ impl WorkerState {
 
     /// Records a duplicate MAC address.
     #[cold]
-    pub fn note(&self, event: DuplicateEvent) {
-        self.duplicates.note(event, self.tick);
+    pub fn record_duplicate(&self, event: DuplicateEvent) {
+        self.duplicates.record(event, self.tick);
     }
 
     /// Emits a trace event, if tracing is on.
     #[inline(always)]
-    pub fn tell<T: Trace>(&mut self, event: impl FnOnce() -> TraceEvent) {
-        self.watched::<T>(|observers, _| observers.tell(event));
+    pub fn trace<T: Trace>(&mut self, event: impl FnOnce() -> TraceEvent) {
+        self.notify_observers::<T>(|observers, _| observers.trace(event));
     }
 
     /// Calls `notify` with the observers, if tracing or capture is on.
     #[inline(always)]
-    pub fn watched<T: Trace>(&mut self, notify: impl FnOnce(&mut Observers, Nanos)) {
+    pub fn notify_observers<T: Trace>(&mut self, notify: impl FnOnce(&mut Observers, Nanos)) {
         if T::ON
             && let Some(observers) = &mut self.watch
         {

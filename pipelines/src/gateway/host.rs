@@ -59,7 +59,7 @@ pub fn enter<T: Trace>(
     if error::answer(from, None, IcmpCause::NoHost, packet).is_none() {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
-    state.tell::<T>(|| TraceEvent::Returned(IcmpCause::NoHost));
+    state.trace::<T>(|| TraceEvent::Returned(IcmpCause::NoHost));
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
@@ -102,7 +102,7 @@ fn forward<T: Trace>(
     let out_port = tables.port(egress.port);
     too_big::answer::<T>(state, from, (egress, out_port), packet)?;
     mss::clamp_if_mtus_differ::<T>(state, from.port, out_port, packet);
-    state.tell::<T>(|| TraceEvent::Routed(macs[1]));
+    state.trace::<T>(|| TraceEvent::Routed(macs[1]));
     set_macs(packet, macs);
     Break(Verdict::Forward(egress))
 }

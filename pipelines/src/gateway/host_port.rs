@@ -168,6 +168,6 @@ fn answer_for_vip<T: Trace>(
     if neighbor::rewrite_to_reply(RELAY_MAC, packet).is_none() {
         return Break(Verdict::Drop(drops::MALFORMED));
     }
-    state.tell::<T>(|| TraceEvent::Answered(kind));
+    state.trace::<T>(|| TraceEvent::Answered(kind));
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }

@@ -56,7 +56,7 @@ pub fn answer<T: Trace>(
     }
     if rewrite_to_reply(gateway, packet).is_some() {
         let kind = packet.layers.kind;
-        state.tell::<T>(|| TraceEvent::Answered(kind));
+        state.trace::<T>(|| TraceEvent::Answered(kind));
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
     if is_for_gateway { receive::<T>(state, tables, from, gateway, packet) } else { Continue(()) }
@@ -113,7 +113,7 @@ fn receive<T: Trace>(
             host::leave::<T>(state, tables, from, exit, packet)?;
         }
         if reply_fragment(gateway, packet).is_some() {
-            state.tell::<T>(|| TraceEvent::Answered(Kind::Ipv6));
+            state.trace::<T>(|| TraceEvent::Answered(Kind::Ipv6));
             return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
         }
         // The host stack would reject a packet for a VIP, whose service may have ports or backends that are not known yet.

@@ -95,7 +95,7 @@ fn forward_routed<T: Trace>(
         bridge::pass::<T>(state, from.port, to, packet)?;
     }
     too_big::answer::<T>(state, from, (egress, to), packet)?;
-    state.tell::<T>(|| TraceEvent::Routed(mac));
+    state.trace::<T>(|| TraceEvent::Routed(mac));
     decrement_ttl(packet);
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         l2.destination = mac;
@@ -119,7 +119,7 @@ fn send_icmp_error<T: Trace>(
     if error::answer(from, source, cause, packet).is_none() {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
-    state.tell::<T>(|| TraceEvent::Returned(cause));
+    state.trace::<T>(|| TraceEvent::Returned(cause));
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 

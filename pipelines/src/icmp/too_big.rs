@@ -59,7 +59,7 @@ fn reject_oversized<T: Trace>(
     if !sends_error || error::answer(from, None, IcmpCause::TooBig(mtu), packet).is_none() {
         return Break(Verdict::Drop(drops::TOO_BIG));
     }
-    state.tell::<T>(|| TraceEvent::TooBig { port: egress.port, mtu });
+    state.trace::<T>(|| TraceEvent::TooBig { port: egress.port, mtu });
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 

@@ -36,15 +36,15 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
         packet.layers = parse(packet.data());
         let esp_bytes = packet.data().get(offsets.esp.clone()).unwrap_or_default();
         let ingress_port = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
-        state.watched::<T>(|observers, now| observers.enter(packet, ingress_port, now));
+        state.notify_observers::<T>(|observers, now| observers.enter(packet, ingress_port, now));
     }
     match decrypt_packet(tables, state.worker, &offsets, packet) {
         Ok(peer) => {
-            state.watched::<T>(|observers, _| observers.opened(peer));
+            state.notify_observers::<T>(|observers, _| observers.opened(peer));
             Continue(())
         }
         Err(verdict) => {
-            state.watched::<T>(|observers, _| observers.decided(verdict));
+            state.notify_observers::<T>(|observers, _| observers.decided(verdict));
             Break(verdict)
         }
     }

@@ -63,8 +63,8 @@ pub(crate) fn seal_batch(
             else {
                 break;
             };
-            count = count + 1;
-            len = len + esp_len;
+            count += 1;
+            len += esp_len;
         }
         for datagram in room[group_start..len].chunks_mut(stride) {
             encrypt_payload(sa, datagram)?;

@@ -95,7 +95,7 @@ pub(super) fn reset_or_drop<T: Trace>(
     if is_relayed && matches!(from.port.role, Role::Tunnel(_)) {
         published::set_macs(packet, [RELAY_MAC; 2]);
     }
-    state.tell::<T>(|| TraceEvent::Reset);
+    state.trace::<T>(|| TraceEvent::Reset);
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
@@ -110,11 +110,11 @@ pub fn probes<'a>(
         let request_lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
-            if tables.disguise(segment, service.address) == Some(service.address) {
+            if tables.client_snat_address(segment, service.address) == Some(service.address) {
                 // This is a client SNAT entry, which stores the backend in its `client` field.
                 return [None, backend_syn(tables, segment, None, [service, client])];
             }
-            if tables.is_turned(connection) || connections.find(&request_lookup, now).is_some() {
+            if tables.is_reversed(connection) || connections.find(&request_lookup, now).is_some() {
                 return [None, None];
             }
             let is_to_vip = gateway.owns(service.address.into());

@@ -58,18 +58,18 @@ fn masquerade(
 ) -> Step<Socket> {
     let Connection { segment, protocol, backend, idle, .. } = *connection;
     let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
-    if let Some(entry) = state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
-        entry.note(event, state.tick);
+    if let Some(entry) = state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick) {
+        entry.update(event, state.tick);
         return Continue(entry.connection.service);
     }
-    let Some(address) = tables.disguise(segment, backend.address) else {
+    let Some(address) = tables.client_snat_address(segment, backend.address) else {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     };
     let snat_entry = lookup.new_entry(address, MacAddr::default(), idle);
     let inserted = if tables.host.routes_to(segment, address) {
         state.connections.insert_below_ephemeral(&snat_entry, state.tick)
     } else {
-        state.connections.insert_outward(&snat_entry, SnatAddress::Own, state.tick)
+        state.connections.insert_outbound(&snat_entry, SnatAddress::Own, state.tick)
     };
     match inserted {
         Inserted::New(connection) => {
@@ -92,7 +92,7 @@ fn find_masqueraded(connections: &Table, connection: &Connection, now: Tick) -> 
     let Connection { segment, protocol, client, source, backend, .. } = *connection;
     let client_socket = Socket { port: source, ..client };
     let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
-    Some(connections.outward(&lookup, SnatAddress::Own, now)?.connection.service)
+    Some(connections.find_outbound(&lookup, SnatAddress::Own, now)?.connection.service)
 }
 
 /// The client's address and port as the backend sees them; `None` if the client needs SNAT and its SNAT entry no longer exists.
@@ -120,11 +120,15 @@ pub(crate) fn original_client(
     [backend, translated]: [Socket; 2],
     event: Option<Event>,
 ) -> Option<Socket> {
-    if tables.disguise(segment, backend.address) != Some(translated.address) {
+    if tables.client_snat_address(segment, backend.address) != Some(translated.address) {
         return None;
     }
-    let entry =
-        state.connections.inward(protocol, backend, (translated, SnatAddress::Own), state.tick)?;
-    event.inspect(|event| entry.note(*event, state.tick));
+    let entry = state.connections.find_inbound(
+        protocol,
+        backend,
+        (translated, SnatAddress::Own),
+        state.tick,
+    )?;
+    event.inspect(|event| entry.update(*event, state.tick));
     Some(entry.connection.backend)
 }

@@ -46,9 +46,9 @@ pub(crate) fn find_or_create<'s>(
         reuses_entry || !entry.end()
     });
     if let Some(entry) = entry {
-        entry.note(event, state.tick);
+        entry.update(event, state.tick);
         if let Some(next_hop) = request.next_hop {
-            entry.move_to(next_hop);
+            entry.set_mac(next_hop);
         }
         return Continue(Some(entry.connection));
     }

@@ -68,7 +68,7 @@ pub(crate) fn translate<T: Trace>(
     };
     let Some((connection, ends, quoted)) = translation else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
-    state.tell::<T>(|| TraceEvent::Balanced { service, backend });
+    state.trace::<T>(|| TraceEvent::Balanced { service, backend });
     error.rewrite(packet, &ends, &quoted);
     let Some(l2) = header_mut::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
     if is_for_gateway {
@@ -109,7 +109,7 @@ pub(crate) fn forward_external<T: Trace>(
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     let Connection { service, backend, source, .. } = connection;
-    state.tell::<T>(|| TraceEvent::Balanced { service, backend });
+    state.trace::<T>(|| TraceEvent::Balanced { service, backend });
     if matches!(tables.port(port).role, Role::Tunnel(_)) {
         published::set_macs(packet, [RELAY_MAC, mac]);
     } else {

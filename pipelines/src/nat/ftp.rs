@@ -65,7 +65,7 @@ pub(crate) fn open_data_connection<T: Trace>(
     };
     probe::refuse_new_entry()?;
     if let Some(entry) = state.connections.find(&expected.request(), state.tick)
-        && entry.phase().is_over()
+        && entry.phase().is_closed()
     {
         entry.end();
     }

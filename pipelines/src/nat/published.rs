@@ -239,7 +239,7 @@ pub(crate) fn receive_relayed<T: Trace>(
                 None => Break(Verdict::Drop(drops::NO_BACKEND)),
             };
         };
-        entry.note(Event::of(flow.tcp_flags, false), state.tick);
+        entry.update(Event::of(flow.tcp_flags, false), state.tick);
         ftp::inspect_reply(state, from, &entry.connection, packet)?;
         return send_external(tables, from, entry.connection.station, packet);
     }

@@ -53,7 +53,7 @@ pub(crate) fn reject_client<T: Trace>(
         // The host that the client connected to forwards the rejection to the client.
         set_macs(packet, [RELAY_MAC; 2]);
     }
-    state.tell::<T>(|| event);
+    state.trace::<T>(|| event);
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 

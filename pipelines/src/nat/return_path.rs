@@ -74,17 +74,17 @@ pub(crate) fn track_request<T: Trace>(
     let protocol = flow.headers.protocol;
     let client = entry.client_key(from, source);
     let lookup = SnatLookup { segment, protocol, own: client, remote };
-    let connection = match state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
+    let connection = match state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick) {
         Some(hit) => {
-            hit.note(Event::of(flow.tcp_flags, true), state.tick);
-            hit.move_to(entry.to_mac());
+            hit.update(Event::of(flow.tcp_flags, true), state.tick);
+            hit.set_mac(entry.to_mac());
             hit.connection
         }
         None => insert_return_path(state, tables, &lookup, entry, source.address)?,
     };
     state.connections.track_address(&connection, state.tick);
     let ends = Ends { source: connection.service, ..flow.tuple };
-    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
+    state.trace::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
     rewrite(packet, &flow.headers, &flow.tuple, &ends);
     Continue(())
 }
@@ -105,7 +105,7 @@ pub(crate) fn source_port_may_clash(
     let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
         || LOW_SNAT_PORTS.contains(&source.port) && may_connect
-        || state.connections.outward(&lookup, SnatAddress::Own, state.tick).is_some()
+        || state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick).is_some()
 }
 
 fn insert_return_path(
@@ -142,7 +142,7 @@ fn translate_client_error(
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: client, remote };
     let mapped_source =
-        state.connections.outward(&lookup, SnatAddress::Own, state.tick)?.connection.service;
+        state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick)?.connection.service;
     error.rewrite(packet, &error.addrs, &Ends { destination: mapped_source, ..error.inner_tuple });
     Some(())
 }
@@ -183,7 +183,7 @@ fn translate_reply<T: Trace>(
         return snat::translate_later_fragment(state, from, fragment, packet);
     }
     let find_reply = |protocol, Ends { source, destination }| {
-        let found = state.connections.inward(
+        let found = state.connections.find_inbound(
             protocol,
             source,
             (destination, SnatAddress::Own),
@@ -198,7 +198,7 @@ fn translate_reply<T: Trace>(
             let Some((hit, client, entry)) = find_reply(flow.headers.protocol, flow.tuple) else {
                 return Continue(());
             };
-            hit.note(Event::of(flow.tcp_flags, false), state.tick);
+            hit.update(Event::of(flow.tcp_flags, false), state.tick);
             state.connections.track_address(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
             snat::enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;

@@ -170,8 +170,8 @@ fn find_or_create(
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
     if let Some(entry) = find_outbound(state, &lookup) {
-        entry.note(Event::of(flow.tcp_flags, true), state.tick);
-        entry.move_to(mac);
+        entry.update(Event::of(flow.tcp_flags, true), state.tick);
+        entry.set_mac(mac);
         return Continue(entry.connection);
     }
     probe::refuse_new_entry()?;
@@ -184,7 +184,8 @@ fn find_or_create(
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
     let connection = lookup.new_entry(service.address, mac, IdleTimeout::of(protocol));
-    match state.count(state.connections.insert_outward(&connection, SnatAddress::Own, state.tick)) {
+    match state.count(state.connections.insert_outbound(&connection, SnatAddress::Own, state.tick))
+    {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
             Break(Verdict::Drop(drops::CONNECTIONS_FULL))
@@ -194,7 +195,7 @@ fn find_or_create(
 
 #[inline(always)]
 fn find_outbound<'s>(state: &'s WorkerState, lookup: &SnatLookup) -> Option<Found<'s>> {
-    state.connections.outward(lookup, SnatAddress::Own, state.tick)
+    state.connections.find_outbound(lookup, SnatAddress::Own, state.tick)
 }
 
 /// Whether the first fragment of a packet has been translated.
@@ -247,10 +248,14 @@ pub fn arrive<T: Trace>(
         SnatPacketKind::Flow(flow, fragment) => {
             let Ends { source: remote, destination: translated } = flow.tuple;
             let protocol = flow.headers.protocol;
-            let entry =
-                state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
+            let entry = state.connections.find_inbound(
+                protocol,
+                remote,
+                (translated, snat_address),
+                state.tick,
+            );
             let Some(entry) = entry else { return Continue(()) };
-            entry.note(Event::of(flow.tcp_flags, false), state.tick);
+            entry.update(Event::of(flow.tcp_flags, false), state.tick);
             let connection = entry.connection;
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
             let ends = Ends { destination: connection.backend, ..flow.tuple };
@@ -263,8 +268,12 @@ pub fn arrive<T: Trace>(
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
             let Ends { source: translated, destination: remote } = error.inner_tuple;
             let protocol = error.inner.protocol;
-            let entry =
-                state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
+            let entry = state.connections.find_inbound(
+                protocol,
+                remote,
+                (translated, snat_address),
+                state.tick,
+            );
             let Some(connection) = entry.map(|entry| entry.connection) else {
                 return Continue(());
             };
@@ -302,7 +311,7 @@ fn endpoint_adjacency<T: Trace>(
     };
     let is_flooded = known_port.is_none();
     if is_flooded {
-        state.tell::<T>(|| TraceEvent::Unknown(mac));
+        state.trace::<T>(|| TraceEvent::Unknown(mac));
         anti_spoof::storm_control(state, from.port)?;
     }
     let adjacency =
@@ -337,7 +346,7 @@ pub(super) fn apply_translation<T: Trace>(
     adjacency: &Adjacency,
     packet: &mut Packet,
 ) -> Step {
-    state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
+    state.trace::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: ends });
     rewrite(packet, &flow.headers, &flow.tuple, &ends);
     let step = forward_to(adjacency, packet);
     if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {

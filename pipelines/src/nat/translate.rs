@@ -288,7 +288,7 @@ fn translate_reply<T: Trace>(
             return Continue(addresses);
         }
         match entry {
-            Some(entry) => entry.note(event, state.tick),
+            Some(entry) => entry.update(event, state.tick),
             // The host stack sends a SYN-ACK in the backend's name to reset the client. Translate it although the entry has ended.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::reset_or_drop::<T>(state, from, &flow, packet)),
@@ -306,7 +306,7 @@ fn translate_reply<T: Trace>(
         return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
     }
     let Some(entry) = find_hairpin(state, from, &flow) else { return Continue(addresses) };
-    entry.note(event, state.tick);
+    entry.update(event, state.tick);
     let connection = entry.connection;
     let tuple = Ends { source: connection.service, destination: connection.client };
     apply_translation::<T>(state, &connection, flow, tuple, packet);
@@ -357,7 +357,7 @@ fn translate_bridged<T: Trace>(
         if has_moved() {
             return Continue(());
         }
-        entry.note(Event::of(flow.tcp_flags, false), state.tick);
+        entry.update(Event::of(flow.tcp_flags, false), state.tick);
         let connection = entry.connection;
         let tuple = Ends { source: connection.service, destination: connection.client };
         if tuple != flow.tuple {
@@ -408,7 +408,7 @@ fn track_direct<T: Trace>(
     let lookup = flow.ct_key(from.segment, client, Target::ToService(backend));
     let connection = match state.find(&lookup) {
         Some(entry) => {
-            entry.note(Event::of(flow.tcp_flags, true), state.tick);
+            entry.update(Event::of(flow.tcp_flags, true), state.tick);
             entry.connection
         }
         None if is_reply_between_backends(from, &flow) => return Continue(()),
@@ -461,7 +461,7 @@ pub(crate) fn apply_translation<T: Trace>(
     packet: &mut Packet,
 ) {
     let Connection { service, backend, .. } = *connection;
-    state.tell::<T>(|| TraceEvent::Balanced { service, backend });
+    state.trace::<T>(|| TraceEvent::Balanced { service, backend });
     let l2 = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2);
     rewrite(packet, &flow.headers, &flow.tuple, &ends);
     state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old_tuple: flow.tuple });

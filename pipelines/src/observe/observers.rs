@@ -37,7 +37,7 @@ impl Observers {
     /// Starts a batch. Drops a tracer whose reader has gone.
     #[cold]
     pub fn begin(&mut self) {
-        self.teller.take_if(|tracer| !tracer.is_heard());
+        self.teller.take_if(|tracer| !tracer.has_reader());
         self.teller.iter_mut().for_each(Tracer::pause);
     }
 
@@ -53,7 +53,7 @@ impl Observers {
 
     /// Reports that the current packet was decrypted with this peer's SA. It then enters the pipeline again.
     pub fn opened(&mut self, peer: PortId) {
-        self.tell(|| TraceEvent::Opened(peer));
+        self.trace(|| TraceEvent::Opened(peer));
         if let Some(recorder) = &mut self.recorder {
             recorder.opened();
         }
@@ -74,15 +74,15 @@ impl Observers {
     }
 
     /// Reports a trace event.
-    pub fn tell(&mut self, event: impl FnOnce() -> TraceEvent) {
+    pub fn trace(&mut self, event: impl FnOnce() -> TraceEvent) {
         if let Some(tracer) = &mut self.teller {
-            tracer.tell(event());
+            tracer.trace(event());
         }
     }
 
     /// Reports the pipeline's verdict for the current packet.
     pub fn decided(&mut self, verdict: Verdict) {
-        self.tell(|| TraceEvent::Decided(verdict));
+        self.trace(|| TraceEvent::Decided(verdict));
         if let Some(recorder) = &mut self.recorder {
             recorder.decided(verdict);
         }
@@ -90,7 +90,7 @@ impl Observers {
 
     /// Reports that a packet, copy or segment is transmitted, or is dropped on egress.
     pub fn emitted(&mut self, egress: Egress, step: Step, packet: &Packet, now: Nanos) {
-        self.tell(|| match step {
+        self.trace(|| match step {
             Continue(()) => TraceEvent::Emitted(egress),
             Break(verdict) => TraceEvent::Refused(egress, verdict),
         });

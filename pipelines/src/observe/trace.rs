@@ -160,7 +160,7 @@ impl Tracer {
     }
 
     /// Whether the ring still has a reader.
-    pub fn is_heard(&self) -> bool {
+    pub fn has_reader(&self) -> bool {
         !self.ring.is_abandoned()
     }
 
@@ -178,7 +178,7 @@ impl Tracer {
         let head_len = frame.len().min(HEAD);
         header_bytes[..head_len].copy_from_slice(&frame[..head_len]);
         let len = u32::try_from(frame.len()).unwrap_or(u32::MAX);
-        self.tell(TraceEvent::Entered {
+        self.trace(TraceEvent::Entered {
             at,
             port: packet.in_port,
             len,
@@ -188,7 +188,7 @@ impl Tracer {
     }
 
     /// Pushes an event, if the current packet is traced.
-    pub fn tell(&mut self, event: TraceEvent) {
+    pub fn trace(&mut self, event: TraceEvent) {
         // After a lost event, stop tracing the packet: its remaining events could be attributed to another one.
         self.is_tracing = self.is_tracing && self.ring.push(event).is_ok();
     }

@@ -140,7 +140,7 @@ impl Devices {
         let ports = [from, egress.port];
         let exit = tables.exit.as_ref().map(|exit| exit.port);
         let roles = ports.map(|port| &tables.port(port).role);
-        if roles.iter().any(|role| role.seals(egress.segment)) {
+        if roles.iter().any(|role| role.encrypts(egress.segment)) {
             return Err(Obstacle::Encrypted);
         }
         let devices = [self.open(tables, from)?.id, self.open(tables, egress.port)?.id];
@@ -170,7 +170,7 @@ impl Devices {
         (from, ingress): (PortId, &Fields),
         (egress, frame): (Egress, &[u8]),
     ) -> bool {
-        let source = self.end(tables, ingress).map(|end| (end, ingress.stations()[0]));
+        let source = self.end(tables, ingress).map(|end| (end, ingress.mac_addresses()[0]));
         let destination =
             frame.first_chunk().map(|mac| ((egress.port, egress.segment), MacAddr(*mac)));
         if source.into_iter().chain(destination).any(|(end, mac)| can_move(tables, end, mac)) {
@@ -178,7 +178,7 @@ impl Devices {
         }
         let (host_port, local_mac) = match self.check_path(tables, from, egress) {
             Err(Obstacle::Relayed) if ingress.tunnel().is_some() => {
-                (egress.port, Some(ingress.stations()[1]))
+                (egress.port, Some(ingress.mac_addresses()[1]))
             }
             Err(Obstacle::Relayed) if matches!(tables.port(egress.port).role, Role::Tunnel(_)) => {
                 (from, frame.get(6..).and_then(<[u8]>::first_chunk).copied().map(MacAddr))

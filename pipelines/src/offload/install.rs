@@ -238,7 +238,7 @@ impl Installer {
     #[inline(never)]
     pub(crate) fn mark_flushed(&mut self) {
         for hash in self.unsent_packets.drain(..) {
-            self.table.settle(hash);
+            self.table.complete_miss(hash);
         }
     }
 
@@ -259,7 +259,8 @@ impl Installer {
     #[cold]
     fn revoke_wildcards(&self, state: &WorkerState) {
         for entry in self.table.entries().filter(Entry::is_live) {
-            let has_ephemeral_clients = entry.notes().flags.load(Relaxed) & EPHEMERAL_CLIENTS != 0;
+            let has_ephemeral_clients =
+                entry.metadata().flags.load(Relaxed) & EPHEMERAL_CLIENTS != 0;
             let is_tracked = |socket: &SocketAddr| {
                 let connections = &state.connections;
                 let address = socket.ip().into();
@@ -400,6 +401,6 @@ fn is_observed(
 }
 
 fn retire_as_stale(entry: Entry<'_>) {
-    entry.notes().flags.fetch_or(STALE_EVENTS, Relaxed);
+    entry.metadata().flags.fetch_or(STALE_EVENTS, Relaxed);
     entry.retire();
 }

@@ -24,7 +24,7 @@ pub(super) fn adopt(
 ) {
     rebuild_connections(table, connections, tables, devices, now);
     for entry in table.entries().filter(is_untracked) {
-        entry.notes().flags.fetch_or(TRACKED, Relaxed);
+        entry.metadata().flags.fetch_or(TRACKED, Relaxed);
     }
 }
 
@@ -49,7 +49,7 @@ pub fn rebuild_connections(
 }
 
 fn is_untracked(entry: &Entry<'_>) -> bool {
-    entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0 && entry.ending() == 0
+    entry.is_live() && entry.metadata().flags.load(Relaxed) & TRACKED == 0 && entry.fin_flag() == 0
 }
 
 /// Reconstructs the conntrack entry of an offloaded client-to-backend flow.
@@ -67,13 +67,13 @@ fn rebuild_lb_connection(
     let services = tables.segment(segment)?.services.as_deref()?;
     let protocol = matched.protocol;
     let (frontend, station) = match Frontend::slot_of(service.address) {
-        None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
+        None => (services.find(Listener { protocol, socket: service })?, result.mac_addresses()[1]),
         // The flow belongs to a published port whose traffic arrives through the host's kernel: see `nat::via_kernel`.
         Some(slot) => {
             if slot == 0 {
                 service.address = tables.host.entry_for(service.address)?.address;
             }
-            (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
+            (services.published(Frontend::at(protocol, service))?, matched.mac_addresses()[0])
         }
     };
     let source = client.port;

@@ -81,7 +81,7 @@ pub(super) fn needed_by(
 /// The entry for the gateway of the sender's subnet, if the flow is routed there.
 fn gateway_of(tables: &Tables, devices: &Devices, matched: &Fields) -> Option<Neighbor> {
     let segment = tables.segment(devices.end(tables, matched)?.1)?;
-    if segment.gateway.as_ref()?.mac != matched.stations()[1] {
+    if segment.gateway.as_ref()?.mac != matched.mac_addresses()[1] {
         return None;
     }
     let subnet = segment.routes.as_ref()?.subnet(matched.sockets()[0].ip())?;

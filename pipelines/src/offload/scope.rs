@@ -262,7 +262,7 @@ pub(super) fn dependencies(
         let device = devices.find(end.device).map_or(PortId(u16::MAX), |device| device.port);
         let (port, segment) = devices.end(tables, end).unwrap_or((device, SegmentId::NONE));
         let [source, destination] = end.sockets().map(|socket| Address::from(socket.ip()));
-        let [source_mac, destination_mac] = end.stations();
+        let [source_mac, destination_mac] = end.mac_addresses();
         // The endpoint that owns an address may have another MAC address and port than the flow, so those are dependencies too.
         let owner_keys = |address| {
             let mac = tables.neighbors.find(Neighbor { segment, address });

@@ -121,7 +121,7 @@ impl ServiceFlows {
             Some(balanced) => {
                 (balanced.backend_at(backend.into())?.station, balanced.settings().idle)
             }
-            None => (request.matched.stations()[1], IdleTimeout::of(TCP)),
+            None => (request.matched.mac_addresses()[1], IdleTimeout::of(TCP)),
         };
         // Build the conntrack entry that a worker would create now, to check that the sample connection is typical.
         let entry = Connection {
@@ -222,7 +222,7 @@ impl<'a> Context<'a> {
         let gateway = tables.segment(segment)?.gateway.as_ref()?.mac;
         let is_bridged = !request.decrements_ttl
             && !reply.decrements_ttl
-            && request.result.stations().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
+            && request.result.mac_addresses().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
         let can_kernel_balance = service.is_none_or(|service| {
             service.settings().affinity.is_none()
                 && service.settings().balance == Balance::Maglev

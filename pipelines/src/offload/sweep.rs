@@ -255,7 +255,7 @@ impl Sweeper {
         self.devices.set_slot_counts(self.index.slot_counts());
         self.index.remove_unused_neighbors();
         if clock >= self.next_write_off {
-            self.table.write_off(&mut self.backlogs);
+            self.table.reset_stalled_backlogs(&mut self.backlogs);
             self.next_write_off = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
         }
         self.table.lease(Nanos(clock.0 + LEASE_NS));
@@ -263,7 +263,7 @@ impl Sweeper {
 
     /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
     fn sweep_flow(&mut self, pass: SweepPass<'_>, entry: Entry<'_>) {
-        let notes = entry.notes();
+        let notes = entry.metadata();
         let decision = &entry.decision();
         let has_new_packets = self.update_counters(pass.tables, entry, decision);
         if has_new_packets || notes.changed_ns.load(Relaxed) == 0 {
@@ -329,7 +329,7 @@ impl Sweeper {
             |timeout_ns: u64| (idle_ns < timeout_ns).then(|| clock.0 + timeout_ns - idle_ns);
         if !decision.matched.has_ports() {
             return deadline_after(LONG_IDLE_NS);
-        } else if entry.ending() != 0 {
+        } else if entry.fin_flag() != 0 {
             return deadline_after(LINGER_NS);
         } else if idle_ns < CONNECTION_IDLE_NS {
             return deadline_after(CONNECTION_IDLE_NS);
@@ -361,7 +361,7 @@ impl Sweeper {
             let learned_port = || Some(self.state.fdb.lookup(key, at, ageing)?.port);
             Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
-        let sides = [(matched, matched.stations()[0]), (result, result.stations()[1])];
+        let sides = [(matched, matched.mac_addresses()[0]), (result, result.mac_addresses()[1])];
         sides.into_iter().all(|(end, mac)| {
             !self.devices.learns_macs(tables, end) || is_on_same_port(end, mac) == Some(true)
         })
@@ -431,7 +431,7 @@ fn has_two_learning_ports(tables: &Tables) -> bool {
 
 /// The time since a flow's last activity: its installation, latest packet or retirement, as observed by a sweep.
 fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
-    match entry.notes().changed_ns.load(Relaxed) {
+    match entry.metadata().changed_ns.load(Relaxed) {
         0 => 0,
         changed_ns => clock.0.saturating_sub(changed_ns),
     }
@@ -439,6 +439,6 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
 
 /// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later packet.
 fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
-    let is_fresh = || entry.notes().flags.load(Relaxed) & STALE_EVENTS == 0;
+    let is_fresh = || entry.metadata().flags.load(Relaxed) & STALE_EVENTS == 0;
     entry.take_events(|events| is_fresh().then(|| replay(events)))?
 }

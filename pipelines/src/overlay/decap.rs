@@ -78,7 +78,7 @@ fn decap<T: Trace>(
     if strip_outer_headers(packet, outer).is_none() {
         return drop(drops::MALFORMED);
     }
-    state.watched::<T>(|observers, now| observers.unwrapped(packet, now));
+    state.notify_observers::<T>(|observers, now| observers.unwrapped(packet, now));
     parse::complete(packet)?;
     if propagate_ecn(outer.class, packet).is_none() {
         return drop(drops::CONGESTED);
@@ -86,7 +86,7 @@ fn decap<T: Trace>(
     let vni = outer.vni;
     let segment = from.segment;
     let tunnel = from.id;
-    state.tell::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
+    state.trace::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
     Continue(())
 }
 
@@ -223,7 +223,7 @@ fn check_other_source<T: Trace>(
         return bridge::learn_source::<T>(state, tables, from, key);
     }
     if !is_endpoint {
-        state.note(bridge::misplaced(key, from, owner_port));
+        state.record_duplicate(bridge::misplaced(key, from, owner_port));
     }
     drop(drops::SPOOFED_REMOTE)
 }

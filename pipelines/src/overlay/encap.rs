@@ -145,7 +145,7 @@ fn encap_and_encrypt<T: Trace>(
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
             let (hop, fields) = select_headers(tunnel, network, packet)?;
-            state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
+            state.notify_observers::<T>(|observers, now| observers.sent(egress.port, packet, now));
             write_vxlan_esp::<T>(state, sa, underlay, hop, fields, packet)
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
@@ -156,7 +156,7 @@ fn encap_and_encrypt<T: Trace>(
             if let Some(sa) = sa {
                 ipsec::encrypt(sa, underlay, packet);
             }
-            state.watched::<T>(|observers, now| observers.sent(underlay.id, packet, now));
+            state.notify_observers::<T>(|observers, now| observers.sent(underlay.id, packet, now));
         }
         total = Emitted { packets: total.packets + count, bytes: total.bytes + bytes, refused };
     }
@@ -173,9 +173,9 @@ fn encap<T: Trace>(
 ) -> Step {
     debug_assert!(!network.sealed, "an encrypted network's packet would leave in clear");
     let (hop, fields) = select_headers(tunnel, network, packet)?;
-    state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
+    state.notify_observers::<T>(|observers, now| observers.sent(egress.port, packet, now));
     write_outer::<T>(state, hop, fields, 0, packet)?;
-    state.watched::<T>(|observers, now| observers.sent(tunnel.underlay.id, packet, now));
+    state.notify_observers::<T>(|observers, now| observers.sent(tunnel.underlay.id, packet, now));
     Continue(())
 }
 
@@ -207,7 +207,7 @@ fn write_outer<T: Trace>(
         return drop(BAD_OFFLOAD);
     }
     packet.layers.outer = hop.overhead();
-    state.tell::<T>(|| TraceEvent::Encapsulated {
+    state.trace::<T>(|| TraceEvent::Encapsulated {
         vni: fields.vni,
         source_port: fields.source_port,
     });
@@ -229,7 +229,7 @@ fn write_vxlan_esp<T: Trace>(
     if let Err(reason) = ipsec::wrap(sa, underlay, packet) {
         return drop(reason);
     }
-    state.tell::<T>(|| TraceEvent::Sealed { spi: sa.spi, number: sa.packets() });
+    state.trace::<T>(|| TraceEvent::Sealed { spi: sa.spi, number: sa.packets() });
     Continue(())
 }
 

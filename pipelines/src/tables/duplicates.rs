@@ -88,7 +88,7 @@ impl Default for DuplicateLog {
 impl DuplicateLog {
     /// Records an event. Only the worker that owns the log may call this.
     #[cold]
-    pub fn note(&self, event: DuplicateEvent, now: Tick) {
+    pub fn record(&self, event: DuplicateEvent, now: Tick) {
         let bucket = self.bucket_of(&event);
         let matches_event = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
         if let Some(slot) = bucket.iter().find(matches_event) {
@@ -245,13 +245,13 @@ mod tests {
     fn repeated_duplicate_mac_events_update_one_record_and_its_count() {
         let log = DuplicateLog::default();
         let moved = event(1, 3, Outcome::Moved);
-        log.note(moved, Tick(5));
+        log.record(moved, Tick(5));
         assert_eq!(records(&log), [DuplicateRecord { sighting: moved, count: 1, last: Tick(5) }]);
         let damped = event(1, 3, Outcome::Damped(Tick(67)));
-        log.note(damped, Tick(6));
+        log.record(damped, Tick(6));
         assert_eq!(records(&log), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
         let ownerless = DuplicateEvent { belongs: None, ..event(1, 4, Outcome::Misplaced) };
-        log.note(ownerless, Tick(7));
+        log.record(ownerless, Tick(7));
         let record = DuplicateRecord { sighting: ownerless, count: 1, last: Tick(7) };
         assert!(records(&log).contains(&record));
         assert_eq!((records(&log).len(), log.missed()), (2, 0));
@@ -261,14 +261,14 @@ mod tests {
     fn log_stays_bounded_under_a_million_addresses() {
         let log = DuplicateLog::default();
         let first = event(0, 3, Outcome::Misplaced);
-        log.note(first, Tick(5));
-        (1..1_000_000).for_each(|n| log.note(event(n, 3, Outcome::Misplaced), Tick(6)));
+        log.record(first, Tick(5));
+        (1..1_000_000).for_each(|n| log.record(event(n, 3, Outcome::Misplaced), Tick(6)));
         let snapshot = records(&log);
         assert_eq!(snapshot.len(), BUCKETS * WAYS);
         assert!(snapshot.iter().any(|record| record.sighting == first), "an unread record is kept");
         assert_eq!(log.missed(), 1_000_000 - u64::try_from(snapshot.len()).unwrap());
         (0..67)
-            .for_each(|n| log.note(event(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS)));
+            .for_each(|n| log.record(event(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS)));
         assert!(records(&log).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
     }
 
@@ -279,7 +279,7 @@ mod tests {
         ) {
             let log = DuplicateLog::default();
             for &(mac, port) in &events {
-                log.note(event(mac, port, Outcome::Moved), Tick(u32::MAX));
+                log.record(event(mac, port, Outcome::Moved), Tick(u32::MAX));
             }
             let recorded: u64 = records(&log).iter().map(|record| record.count).sum();
             prop_assert_eq!(recorded + log.missed(), u64::try_from(events.len()).unwrap());

@@ -120,7 +120,7 @@ impl Groups {
 impl Tables {
     /// An upper bound on the number of egress ports of a flood.
     #[inline]
-    pub fn ways(&self, (segment, list): (SegmentId, List)) -> usize {
+    pub fn max_egress_ports(&self, (segment, list): (SegmentId, List)) -> usize {
         match (self.segment(segment), list) {
             (None, _) => 0,
             (Some(row), List::ALL) => row.members.len(),
@@ -130,7 +130,7 @@ impl Tables {
 
     /// The egress port at `index` of a flood. Each port occurs at most once.
     #[inline(always)]
-    pub fn way(&self, (segment, list): (SegmentId, List), index: usize) -> Option<PortId> {
+    pub fn egress_port(&self, (segment, list): (SegmentId, List), index: usize) -> Option<PortId> {
         let network = self.segment(segment)?;
         if list == List::ALL {
             network.members.get(index).copied()

@@ -60,6 +60,7 @@ pub struct Tables {
     /// The segments, indexed by segment number.
     pub segments: Pages<Segment>,
     /// The static FDB: the port of each configured MAC address.
+    #[doc(alias = "static_macs")]
     pub stations: StaticFdb,
     /// The MAC addresses of the IP addresses of configured endpoints.
     pub neighbors: Neighbors,
@@ -78,12 +79,14 @@ pub struct Tables {
     /// The published ports, if there are any.
     pub published: Option<Arc<Published>>,
     /// The link to the host's kernel that all networks share for egress, if there is one.
+    #[doc(alias = "kernel_egress")]
     pub exit: Option<Arc<KernelEgress>>,
     /// The host kernel's routes into networks, and its addresses for published ports.
     pub host: Arc<HostLink>,
     /// The underlay as the egress for direct server return, if that is available.
     pub direct: Option<Arc<DirectEgress>>,
     /// The sorted clients that have reached their connection limit.
+    #[doc(alias = "clients_over_limit")]
     pub crowding: Arc<Vec<Neighbor>>,
     /// The sorted ports that have reached their limit of tracked ACL flows.
     pub talkative: Arc<Vec<PortId>>,
@@ -153,13 +156,13 @@ impl Tables {
 
     /// Whether packets from a port may need ESP decryption.
     #[inline(always)]
-    pub fn opens(&self, port: PortId) -> bool {
+    pub fn may_decrypt(&self, port: PortId) -> bool {
         !self.inbound.is_empty() && matches!(self.port(port).role, Role::Underlay(_))
     }
 
     /// Whether a learned address is still valid: it was seen within the ageing time, and its port has not been reused
     /// since.
-    pub fn remembers(&self, row: &Row, now: Tick) -> bool {
+    pub fn is_learned_mac_valid(&self, row: &Row, now: Tick) -> bool {
         let port = self.port(row.entry.port);
         let segment = row.key.segment();
         let ageing = self.segment(segment).map_or(0, |segment| segment.ageing);

@@ -73,7 +73,7 @@ impl Tables {
     }
 
     /// Whether `next` removes a service address or published port that these tables have.
-    pub fn has_services_beyond(&self, next: &Self) -> bool {
+    pub fn loses_services_in(&self, next: &Self) -> bool {
         let rows = (0..).map(SegmentId).zip(self.segments.iter());
         self.served != next.served
             && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
@@ -98,12 +98,12 @@ impl Tables {
     /// Whether the connection is the SNAT of a client to the gateway's address.
     fn is_client_snat(&self, connection: &Connection) -> bool {
         let address = connection.service.address;
-        self.disguise(connection.segment, address) == Some(address)
+        self.client_snat_address(connection.segment, address) == Some(address)
     }
 
     /// The gateway's address for client SNAT in this network, of the same IP version as `address`.
     #[inline(always)]
-    pub fn disguise(&self, segment: SegmentId, address: Address) -> Option<Address> {
+    pub fn client_snat_address(&self, segment: SegmentId, address: Address) -> Option<Address> {
         self.segment(segment)?.gateway.as_ref()?.first_address(address.is_v4())
     }
 
@@ -112,7 +112,7 @@ impl Tables {
     }
 
     /// Whether an entry is stored reversed, with its initiator in the `backend` field, as for all kinds of SNAT.
-    pub fn is_turned(&self, connection: &Connection) -> bool {
+    pub fn is_reversed(&self, connection: &Connection) -> bool {
         self.is_egress_nat(connection)
             || self.is_client_snat(connection)
             || return_path::Entry::of(connection).is_some()
@@ -121,7 +121,7 @@ impl Tables {
     /// The initiator of a connection.
     pub fn client_of(&self, connection: &Connection) -> Neighbor {
         let client =
-            if self.is_turned(connection) { connection.backend } else { connection.client };
+            if self.is_reversed(connection) { connection.backend } else { connection.client };
         Neighbor { segment: connection.segment, address: client.address }
     }
 
@@ -132,7 +132,7 @@ impl Tables {
     }
 
     /// Whether a port is below its limit of tracked ACL flows.
-    pub fn remembers_more_of(&self, port: PortId) -> bool {
+    pub fn has_acl_flow_quota(&self, port: PortId) -> bool {
         self.talkative.binary_search(&port).is_err()
     }
 }

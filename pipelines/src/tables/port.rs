@@ -55,7 +55,7 @@ impl Role {
     }
 
     /// Whether the port is a tunnel on which the segment is encrypted.
-    pub fn seals(&self, segment: SegmentId) -> bool {
+    pub fn encrypts(&self, segment: SegmentId) -> bool {
         let Self::Tunnel(tunnel) = self else { return false };
         tunnel.network(segment).is_some_and(|network| network.sealed)
     }
@@ -83,6 +83,7 @@ pub struct Port {
     /// Whether source MAC addresses are learned. They are not if they are configured.
     pub learns: bool,
     /// The port's isolation groups and features.
+    #[doc(alias = "features")]
     pub bars: Bars,
     /// The maximum number of learned MAC addresses.
     pub mac_limit: u32,

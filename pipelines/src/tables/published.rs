@@ -67,6 +67,7 @@ pub struct Published {
     /// The underlay's port, on which clients arrive if it uses AF_XDP; an unused number if there is no underlay.
     pub underlay: PortId,
     /// The MAC address of the underlay's device.
+    #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The underlay's addresses: at most one of each IP version.
     pub addresses: Vec<Address>,

@@ -74,6 +74,7 @@ pub struct Backend {
     /// The backend's address and port, of the service's IP version.
     pub socket: Socket,
     /// The backend's MAC address.
+    #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The relative weight; zero for no new connections.
     pub weight: u16,
@@ -281,11 +282,11 @@ impl Services {
 impl Service {
     /// A service with these backends.
     pub fn new(backends: Vec<Backend>, settings: Settings) -> Self {
-        Self::beside([], backends, settings)
+        Self::sharing_maglev([], backends, settings)
     }
 
     /// Like [`Service::new`], but reuses the Maglev table of a service in `others` that has the same backend addresses and weights.
-    pub fn beside<'s>(
+    pub fn sharing_maglev<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: Vec<Backend>,
         settings: Settings,
@@ -313,8 +314,8 @@ impl Service {
         }
     }
 
-    /// Whether this service's Maglev table is still the one that [`Service::beside`] would choose, given `others`.
-    pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
+    /// Whether this service's Maglev table is still the one that [`Service::sharing_maglev`] would choose, given `others`.
+    pub fn shares_maglev<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
             .map_or(!self.shares_maglev_table, |other| other.maglev == self.maglev)
     }
@@ -338,7 +339,7 @@ impl Service {
     }
 
     /// Whether the service has exactly these backends, settings and ports.
-    pub fn is_made_of(
+    pub fn has_definition(
         &self,
         backends: &[Backend],
         settings: Settings,
@@ -387,7 +388,7 @@ impl Service {
     }
 
     /// Copies the connection counts from another instance of the same service.
-    pub fn load_like(&self, other: &Self) {
+    pub fn copy_load(&self, other: &Self) {
         self.load(other.conn_counts.iter().map(|load| load.load(Ordering::Relaxed)));
     }
 

@@ -20,6 +20,7 @@ pub struct KernelEgress {
     /// The host's MAC address on the link.
     pub next_hop: MacAddr,
     /// heddle's MAC address on the link.
+    #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The SNAT address for each IP version that has egress.
     pub addresses: Vec<IpAddr>,
@@ -50,6 +51,7 @@ pub struct DirectEgress {
     /// The underlay's port.
     pub underlay: PortId,
     /// The MAC address of the underlay's device.
+    #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The host's underlay addresses: one, or one of each IP version.
     pub addresses: Vec<Address>,

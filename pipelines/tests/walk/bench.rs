@@ -298,9 +298,9 @@ impl Bench {
 
     pub(crate) fn trace_filtered(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Trace {
         let (producer, mut events) = RingBuffer::new(67);
-        self.engine.pipeline().follow(Some(Tracer::new(filter, producer)));
+        self.engine.pipeline().set_tracer(Some(Tracer::new(filter, producer)));
         self.send(port, frame);
-        self.engine.pipeline().follow(None);
+        self.engine.pipeline().set_tracer(None);
         std::iter::from_fn(|| events.pop().ok()).collect()
     }
 
@@ -366,7 +366,7 @@ impl Bench {
             let packet = self.packet(port, frame, Offload::PLAIN);
             self.engine.process(PortId(port), &mut vec![packet], self.now);
             self.advance_clock(gap);
-            self.engine.run_errands(&mut Vec::new(), self.now);
+            self.engine.process_pending(&mut Vec::new(), self.now);
         }
         self.collect_outcome()
     }
@@ -385,9 +385,9 @@ impl Bench {
 
     fn collect_outcome(&mut self) -> Outcome {
         // Retry the fragments that wait for a first fragment, until none is left.
-        while let Some(due) = self.engine.held_until() {
+        while let Some(due) = self.engine.deferred_until() {
             self.now = self.now.max(due);
-            self.engine.run_errands(&mut Vec::new(), self.now);
+            self.engine.process_pending(&mut Vec::new(), self.now);
         }
         self.engine.flush();
         let mut outcome = Outcome { sent: Vec::new(), dropped: Vec::new(), punted: 0 };

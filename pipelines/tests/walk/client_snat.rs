@@ -90,7 +90,7 @@ fn client_snat_entry_ends_when_the_network_has_no_services() {
     let sockets =
         [backend_socket(1), (V4_GATEWAY.into(), OVERLAPPING_CLIENT.1), OVERLAPPING_CLIENT];
     let connection = conntrack_entry(TCP, sockets, MacAddr::default());
-    assert!(tables.serves(&connection) && tables.is_turned(&connection));
+    assert!(tables.serves(&connection) && tables.is_reversed(&connection));
     tables.segment_mut(SECURED).services = None;
     assert!(!tables.serves(&connection));
 }

@@ -109,7 +109,7 @@ fn batch_stops_when_the_sa_runs_out_of_sequence_numbers() {
     let tables = link.peer.tables();
     let Role::Tunnel(tunnel) = &tables.port(TUNNELS[0]).role else { panic!("no tunnel") };
     let sa = tunnel.sealing.as_ref().unwrap().of(WorkerId(0)).unwrap();
-    sa.take_over([sa.most_packets() - 5, 0]);
+    sa.take_over([sa.max_packets() - 5, 0]);
     let (frame, offload) = gso_packet(0, 13_000);
     let outcome = link.peer.send_with(0, &frame, offload);
     assert_eq!(datagrams(&outcome, link.headers_len).len(), 5);

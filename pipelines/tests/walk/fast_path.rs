@@ -61,7 +61,7 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
     add_installer(&mut benches[2], false);
     let initial_tables = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
-    benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
+    benches[1].switch().set_tracer(Some(Tracer::new(Filter::ANY, events)));
     let (mut sequence_number, mut forwarded_frames) = (0, 0);
     for (number, step) in samples(any_step()).take(STEPS).enumerate() {
         match &step {

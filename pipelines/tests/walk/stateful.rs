@@ -53,7 +53,7 @@ enum Packet {
 fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     let mut benches = [(); 4].map(|()| bench());
     let (events, _reader) = RingBuffer::new(1);
-    benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
+    benches[0].switch().set_tracer(Some(Tracer::new(Filter::ANY, events)));
     add_installer(&mut benches[2], true);
     add_installer(&mut benches[3], false);
     let (mut server_flows, mut host_port_frames) = (Vec::new(), 0);
@@ -155,7 +155,7 @@ fn apply_change(bench: &mut Bench, step: &Step) {
             let state = bench.switch().state();
             let file = state.connections.file().unwrap().try_clone_to_owned().unwrap();
             let lines = SharedLines::map(file, conntrack::LAYOUT).unwrap();
-            let table = conntrack::Table::taken_over(lines);
+            let table = conntrack::Table::adopt(lines);
             table.rebuild_abort_filter();
             if has_read_all {
                 table.rebuild_nat_filters(now);

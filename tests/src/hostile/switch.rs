@@ -189,9 +189,9 @@ impl TestSwitch {
             self.engine.flush();
         }
         // Advances the clock until the engine holds no more packets.
-        while let Some(due) = self.engine.held_until() {
+        while let Some(due) = self.engine.deferred_until() {
             self.now = self.now.max(due);
-            self.engine.run_errands(&mut self.batch, self.now);
+            self.engine.process_pending(&mut self.batch, self.now);
             self.engine.flush();
         }
         self.drain_tx();
@@ -292,8 +292,9 @@ impl TestSwitch {
         }
         self.now = Nanos(self.now.0.wrapping_add(u64::from(seconds) * Nanos::SECOND.0));
         let (tables, tick) = (self.tables.current(), self.now.tick());
-        let expired_entries =
-            self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
+        let expired_entries = self
+            .sweeper
+            .sweep(self.sweeper.buckets(), |row| tables.is_learned_mac_valid(row, tick));
         let generation = self.tables.advance();
         self.engine.pipeline().begin(self.now);
         assert!(self.tables.quiesced(generation), "the worker is between two batches");

@@ -172,8 +172,8 @@ impl MetricsSnapshot {
         self.multicast_listeners = switch.snooper().rows().count();
         self.balancing = counters::sum_balancing(plane.balancing());
         self.connections_limit = plane.connections().capacity();
-        self.dns_queries = plane.names().counters().into();
-        self.dns_gauges = plane.names().counters().now();
+        self.dns_queries = plane.dns_server().counters().into();
+        self.dns_gauges = plane.dns_server().counters().now();
     }
 
     fn is_manager(&self) -> bool {
@@ -203,7 +203,7 @@ impl MetricsSnapshot {
 fn network_metrics(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
     let name = &network.spec.name;
     let host_counters = switch.plane.host_counters(network);
-    let free_counts = switch.inventory.ipam().left(name);
+    let free_counts = switch.inventory.ipam().free_by_range(name);
     Network {
         name: name.clone(),
         endpoints,

@@ -83,7 +83,7 @@ impl Convergence {
 impl View {
     /// Builds the view from the last state received from the managers.
     pub fn of(daemon: &Daemon) -> Self {
-        let cluster = daemon.known_of_cluster();
+        let cluster = daemon.cluster_view();
         let local_fingerprint = daemon.fingerprint();
         let members = cluster.members.iter().map(|(&host, member)| {
             let (state, state_for) = match daemon.liveness(host) {
@@ -108,9 +108,11 @@ impl View {
         let members: Vec<_> = members.collect();
         let local_member = members.iter().find(|member| member.fingerprint == local_fingerprint);
         let host = local_member.map(|member| member.host);
-        let convergence =
-            Convergence::from_delays(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
-        Self { host, members, refused: daemon.refused_by_cluster(), convergence }
+        let convergence = Convergence::from_delays(
+            daemon.convergence_times(),
+            daemon.unreachable_endpoint_count(),
+        );
+        Self { host, members, refused: daemon.rejected_gossip_count(), convergence }
     }
 
     /// Formats the view for the terminal.

@@ -66,7 +66,7 @@ impl View {
         let tables = switch.plane.tables();
         let to_row = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
             // For a connection to an external host, conntrack stores client and backend swapped.
-            let (client, backend) = match tables.is_turned(&entry) {
+            let (client, backend) = match tables.is_reversed(&entry) {
                 true => (entry.backend, entry.client),
                 false => (entry.client, entry.backend),
             };

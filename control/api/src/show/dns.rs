@@ -67,7 +67,7 @@ impl View {
         let to_row = |(network, name, addresses)| Name { network, name, addresses };
         let mut names: Vec<Name> = entries.by_ref().take(limit).map(to_row).collect();
         names.sort();
-        let counters = switch.plane.names().counters();
+        let counters = switch.plane.dns_server().counters();
         let [cached, under_way, containers] = counters.now();
         let questions = counters.into();
         Self { names, more: entries.next().is_some(), questions, cached, under_way, containers }

@@ -57,7 +57,8 @@ pub struct FlowEnd {
 impl View {
     /// Builds the view, with at most `limit` flows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let unavailable = switch.plane.backstage().offload().obstacle().map(str::to_owned);
+        let unavailable =
+            switch.plane.port_resources().offload().unavailable_reason().map(str::to_owned);
         let (flows, ports) = Default::default();
         let mut view = Self { flows, total: 0, capacity: flows::SLOTS, ports, unavailable };
         let Some(sweeper) = switch.plane.offloaded() else { return view };
@@ -114,8 +115,8 @@ impl Flow {
             protocol: protocol_name(matched.protocol).to_owned(),
             matched: matched.sockets().map(to_flow_end),
             translated: decision.translates().then(|| result.sockets().map(to_flow_end)),
-            packets: entry.notes().packets.load(Relaxed),
-            bytes: entry.notes().bytes.load(Relaxed),
+            packets: entry.metadata().packets.load(Relaxed),
+            bytes: entry.metadata().bytes.load(Relaxed),
         })
     }
 }

@@ -37,7 +37,7 @@ pub use layout::wrap;
 pub use table::{Align, Table};
 
 /// Whether heddle has created a port or a network for its own link to the host.
-pub(crate) fn is_internal(name: &str) -> bool {
+pub fn is_internal(name: &str) -> bool {
     name == config::OUTSIDE || config::Outside::is_host_port(name)
 }
 

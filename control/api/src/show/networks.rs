@@ -97,7 +97,7 @@ impl View {
             }
             row
         });
-        let unjoined_networks = daemon.networks_elsewhere();
+        let unjoined_networks = daemon.unjoined_networks();
         let unjoined_networks = unjoined_networks.iter().map(|spec| {
             let overlay = spec.overlay.filter(|overlay| overlay.derives_mtu);
             let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {

@@ -120,7 +120,7 @@ fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
 /// Builds a peer's row with path state and tunnel counters. The `networks` and `endpoints` fields are left empty.
 pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
-    let route = switch.ways().way(peer.id);
+    let route = switch.peer_paths().next_hops(peer.id);
     let underlay = switch.inventory.model().underlay.as_ref();
     let reason = match underlay.and_then(|underlay| Some(&switch.ports.port(underlay.id)?.device)) {
         Some(Device::Waiting { reason, .. }) => Some(format!("underlay not ready: {reason}")),

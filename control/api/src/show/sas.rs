@@ -60,10 +60,10 @@ impl View {
 
 pub(crate) fn sa_rows(switch: &Switch) -> impl Iterator<Item = Sa> {
     let peers = switch.inventory.model().peers.values();
-    let paths = switch.ways();
+    let paths = switch.peer_paths();
     peers.flat_map(|peer| {
         let inbound = paths.inbound(peer.id).map(|sa| inbound_row(&peer.spec.name, sa));
-        let outbound = paths.sealing(peer.id).into_iter().flat_map(|sealing| sealing.iter());
+        let outbound = paths.outbound_sas(peer.id).into_iter().flat_map(|sealing| sealing.iter());
         inbound.chain(outbound.map(|sa| outbound_row(&peer.spec.name, sa)))
     })
 }

@@ -101,7 +101,7 @@ impl View {
 
     /// Adds the open connections among conntrack's `entries` to the backends' connection counts.
     pub fn count(&mut self, entries: impl Iterator<Item = (Connection, Phase)>) {
-        let live_entries = entries.filter(|(_, phase)| !phase.is_over());
+        let live_entries = entries.filter(|(_, phase)| !phase.is_closed());
         self.count_sockets(live_entries.map(|(entry, _)| {
             ((entry.segment, entry.protocol), entry.service.into(), entry.backend.into())
         }));
@@ -285,7 +285,7 @@ fn backend_rows(
             return None;
         }
         // Skip a backend that exists but has no address of this row's IP version.
-        if target.is_none() && model.resident(segment, &backend.place).is_some() {
+        if target.is_none() && model.address_owner(segment, &backend.place).is_some() {
             return None;
         }
         // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.

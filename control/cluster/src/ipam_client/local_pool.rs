@@ -103,7 +103,7 @@ pub fn missing(
         let needs_lease = assigns_automatically
             && !requested.iter().any(|address| Family::of(*address) == *family);
         let has_subnet = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
-        needs_lease && has_subnet && ipam.left_to_choose(name, *family, now) == 0
+        needs_lease && has_subnet && ipam.free_in_local_blocks(name, *family, now) == 0
     };
     [Family::V4, Family::V6].into_iter().find(needs_block).map(|family| lease_request(name, family))
 }
@@ -127,7 +127,7 @@ pub fn rebalance(
     let mut requests = Vec::new();
     let mut idle_blocks = Vec::new();
     for family in [Family::V4, Family::V6] {
-        let mut free_count = ipam.left_to_choose(name, family, now);
+        let mut free_count = ipam.free_in_local_blocks(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
         let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|b| b.first == b.last);
         // Addresses in use that the managers have not granted yet may belong to another host, so spare addresses are leased as
@@ -140,7 +140,7 @@ pub fn rebalance(
             |block: &AddressBlock| !leases.iter().any(|(address, _)| block.contains(*address));
         idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
         for block in ranges.into_iter().filter(|block| is_free(block)) {
-            let free_in_block = ipam.left_in(name, (block.first, block.last), now);
+            let free_in_block = ipam.free_in_block(name, (block.first, block.last), now);
             // A block is released only if at least its size in free addresses remains, so that the host does not release and lease in a
             // loop.
             if free_count >= 2 * free_in_block && free_count - free_in_block >= MIN_FREE_ADDRESSES {

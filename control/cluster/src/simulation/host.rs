@@ -255,7 +255,7 @@ impl Daemon {
         let held = self.grants.borrow();
         let assignable_blocks =
             self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
-        self.ipam.borrow_mut().choose_from(assignable_blocks);
+        self.ipam.borrow_mut().set_local_blocks(assignable_blocks);
     }
 
     async fn start_container(&self, network: &str, requested: Option<IpAddr>) {

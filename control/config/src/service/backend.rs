@@ -14,6 +14,7 @@ use crate::document::{Fields, Format, integer, keys, keywords, serialize_with};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// The endpoint or address that receives the connections.
+    #[doc(alias = "target")]
     pub place: BackendTarget,
     /// The relative weight; with zero, the backend gets no new connections.
     pub weight: u16,

@@ -261,7 +261,7 @@ impl AllocationRequests {
                 Some(format!("an allocation that this host needs is still pending: {reason}"))
             }
         };
-        for text in warning {
+        if let Some(text) = warning {
             state.warnings.warn(text);
         }
         self.refused.push((request, Instant::now() + REFUSAL_RETRY_INTERVAL));
@@ -329,8 +329,8 @@ impl ClusterState {
                 requests.extend(missing.into_iter().filter(|request| match request {
                     AllocRequest::Lease { .. } => may_lease,
                     AllocRequest::Claim { address, .. } => {
-                        let owner =
-                            model.resident(network.id, &BackendTarget::Address(*address, None));
+                        let owner = model
+                            .address_owner(network.id, &BackendTarget::Address(*address, None));
                         let endpoint = owner.and_then(|owner| owner.endpoint);
                         !endpoint.is_some_and(|endpoint| self.is_addressed_by_swarm(&endpoint.spec))
                     }

@@ -26,7 +26,7 @@ impl ClusterSync {
     /// pass the workers, so they do not wait at the gate.
     pub(crate) fn hold_unknown_names(&self, local: &LocalState) {
         let vnis = self.state.shared.view.networks.iter().map(|network| network.vni);
-        local.switch.plane.names().set_incomplete_networks(vnis.collect());
+        local.switch.plane.dns_server().set_incomplete_networks(vnis.collect());
     }
 
     /// Starts to await the records of all other members. Call it before any event of the cluster thread is applied.

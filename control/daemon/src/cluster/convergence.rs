@@ -76,7 +76,7 @@ impl ClusterSync {
         local: &mut LocalState,
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
-        let probe_events = local.switch.plane.greeted();
+        let probe_events = local.switch.plane.take_reachability_probes();
         let ClusterState { shared, probes, tunnels, warnings, .. } = &mut self.state;
         let switch = &local.switch;
         let topology = &self.topology;

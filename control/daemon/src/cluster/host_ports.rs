@@ -61,7 +61,7 @@ fn is_host_mode(listener: &Listener) -> bool {
 fn any_is_local(model: &Model, network: &str, backends: &[BackendTarget]) -> bool {
     let Some(network) = model.networks.get(network) else { return false };
     let is_local = |target: &BackendTarget| {
-        model.resident(network.id, target).is_some_and(|owner| owner.endpoint.is_some())
+        model.address_owner(network.id, target).is_some_and(|owner| owner.endpoint.is_some())
     };
     let selects_local = |target: &BackendTarget| {
         let mut selected = model.with_alias(network.id, target).into_iter();

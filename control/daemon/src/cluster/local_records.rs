@@ -177,7 +177,7 @@ fn replace_items(
 
 /// An endpoint's record. Its aliases are followed by those of its selectors that a service lists, which is the form that every version reads.
 fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
-    endpoint.station()?;
+    endpoint.mac_key()?;
     let mut aliases = [&endpoint.spec.aliases, model.selectors_of(&endpoint.spec.name)].concat();
     if aliases.iter().any(|alias| is_label(alias)) {
         let selectors = model.backed_here(endpoint).flat_map(|service| label_selectors(service));

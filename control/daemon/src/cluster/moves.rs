@@ -119,8 +119,10 @@ impl ClusterState {
 /// Whether an address is that of a movable guest, whose previous host may not have returned it yet.
 pub(super) fn is_of_movable_guest(model: &Model, network: &str, address: IpAddr) -> bool {
     let find_guest = || {
-        let owner = model
-            .resident(model.networks.get(network)?.id, &BackendTarget::Address(address, None))?;
+        let owner = model.address_owner(
+            model.networks.get(network)?.id,
+            &BackendTarget::Address(address, None),
+        )?;
         model.guest(&owner.endpoint?.spec.name)
     };
     find_guest().is_some_and(|guest| guest.spec.is_movable())

@@ -91,5 +91,5 @@ fn owners(
     segment: SegmentId,
     claims: impl Iterator<Item = BackendTarget>,
 ) -> impl Iterator<Item = MacAddr> {
-    claims.filter_map(move |claim| Some(model.resident(segment, &claim)?.mac))
+    claims.filter_map(move |claim| Some(model.address_owner(segment, &claim)?.mac))
 }

@@ -212,7 +212,7 @@ impl SharedState {
         let inventory = &local.switch.inventory;
         let is_overlay = vni_of(local.model(), &service.network).is_some();
         if is_overlay && service.is_allocated() && !self.view.members.is_empty() {
-            let vips = inventory.free_for(&service, since_epoch());
+            let vips = inventory.free_vips(&service, since_epoch());
             let vips = vips.map_err(|error| Error::Plan(vec![error]))?;
             // If no VIP is free, the body stays unchanged, and planning reports the error.
             if !vips.is_empty() {
@@ -408,7 +408,7 @@ impl RemoteServices {
         let failing = failing.filter(|(host, _)| !state.hosts.is_dead(**host));
         let failing = failing
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
-        let result = local.switch.hear_of_failing(failing.collect());
+        let result = local.switch.set_remote_failures(failing.collect());
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error,
                 "cannot apply other hosts' health checks; failing backends still get traffic");

@@ -125,7 +125,7 @@ impl ClusterState {
         // If a peer appears in both lists, the later entry wins: its liveness takes precedence over its tunnel's state.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
         let Some(plan) = local.switch.inventory.avoid_peers(peers) else { return };
-        let result = local.switch.carry_out(plan);
+        let result = local.switch.apply_plan(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
         }
@@ -140,7 +140,7 @@ impl ClusterHooks for ClusterState {
 
     fn assign_address_blocks(&mut self, inventory: &mut Inventory) {
         let held_blocks = self.thread.held().slices;
-        inventory.choose_from(self.releases.choice(&held_blocks, Instant::now()));
+        inventory.set_local_blocks(self.releases.choice(&held_blocks, Instant::now()));
     }
 
     fn on_changes(&mut self, changes: &[Change], started: Instant) {

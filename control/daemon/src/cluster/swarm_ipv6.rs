@@ -22,7 +22,7 @@ pub(super) fn unclaimed(
     addresses: &[IpNet],
 ) -> Vec<IpNet> {
     let is_claimed = |address: IpAddr| {
-        let owner = model.resident(network.id, &BackendTarget::Address(address, None));
+        let owner = model.address_owner(network.id, &BackendTarget::Address(address, None));
         owner.is_some_and(|owner| owner.mac.to_string() != mac)
             && state.has_swarm_addresses(&network.spec.name)
     };

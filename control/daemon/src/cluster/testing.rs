@@ -44,12 +44,12 @@ impl TestDaemon {
     }
 
     pub(super) fn set_view(&mut self, view: View) {
-        self.daemon.follow_cluster([ClusterEvent::Cluster(view)]);
+        self.daemon.apply_cluster_events([ClusterEvent::Cluster(view)]);
     }
 
     /// Applies an edited copy of the current cluster view.
     pub(super) fn edit_view(&mut self, edit: impl FnOnce(&mut View)) {
-        let mut view = self.daemon.known_of_cluster().clone();
+        let mut view = self.daemon.cluster_view().clone();
         edit(&mut view);
         self.set_view(view);
     }
@@ -61,11 +61,11 @@ impl TestDaemon {
 
     pub(super) fn set_records(&mut self, host: u64, items: impl IntoIterator<Item = Item>) {
         let update = RemoteRecords { records: items.into_iter().collect(), ..Default::default() };
-        self.daemon.follow_cluster([ClusterEvent::Said(HostId(host), update)]);
+        self.daemon.apply_cluster_events([ClusterEvent::Said(HostId(host), update)]);
     }
 
     pub(super) fn set_liveness(&mut self, host: u64, liveness: Liveness) {
-        self.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
+        self.daemon.apply_cluster_events([ClusterEvent::Liveness(HostId(host), liveness)]);
     }
 
     /// Recomputes which hosts load balancing avoids, with the clock advanced by `delay`.

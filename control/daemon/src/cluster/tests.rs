@@ -114,7 +114,7 @@ fn node_info_has_listen_and_advertised_addresses() {
         let cluster_toml = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
         let toml_head = format!("{}[underlay]\n{advertise}", cluster_toml.unwrap_or_default());
         let node = TestDaemon::new(&OVERLAY_TOML.replace("[underlay]", &toml_head));
-        let NodeInfo { listen, address, underlay, .. } = node.daemon.introduction().unwrap();
+        let NodeInfo { listen, address, underlay, .. } = node.daemon.node_info().unwrap();
         assert_eq!(format!("{listen} {address} {underlay:?}"), expected);
     }
 }
@@ -130,7 +130,7 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
     node.set_records(2, records(5000, &[("here", 30)]));
     assert_eq!(remote_rows(&node).len(), 2);
     node.daemon.remove(Kind::Endpoint, "here").unwrap();
-    node.daemon.fit_in();
+    node.daemon.maintain_cluster();
     assert_eq!(remote_rows(&node).len(), 3);
 }
 
@@ -163,7 +163,7 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
     assert_eq!((&inspected["origin"], &inspected["vni"]), (&json!("cluster"), &json!(7000)));
-    let needed_grant = |body| node.daemon.needs(Kind::Endpoint, &body);
+    let needed_grant = |body| node.daemon.required_allocation(Kind::Endpoint, &body);
     let lease = AllocRequest::Lease { network: "db".to_owned(), v6: false };
     assert_eq!(needed_grant(memory_endpoint("db", "x")), Some(lease));
     let address = IpAddr::from([10, 8, 0, 9]);
@@ -238,7 +238,7 @@ fn a_dead_host_loses_its_names_at_once_and_its_endpoints_if_its_data_path_does_n
     let names = Vec::from_iter(protocols::dns::list(node.model()).map(|(_, name, _)| name));
     assert_eq!(names, ["own"]);
     let remote_counts = [(); 4].map(|()| {
-        node.daemon.fit_in();
+        node.daemon.maintain_cluster();
         remote_rows(&node).len()
     });
     assert_eq!(remote_counts, [2, 2, 2, 0]);
@@ -278,16 +278,23 @@ fn probe_timeout_is_not_counted_for_a_removed_endpoint_or_dead_host() {
     node.set_records(2, []);
     node.set_liveness(3, Liveness::Dead);
     let started_at = Instant::now();
-    let attempts =
-        std::iter::from_fn(|| node.daemon.next_greeting().inspect(|due| node.daemon.greet(*due)));
+    let attempts = std::iter::from_fn(|| {
+        node.daemon
+            .next_reachability_probe()
+            .inspect(|due| node.daemon.run_reachability_probes(*due))
+    });
     let attempts: Vec<_> =
         attempts.take(100).map(|due| due.saturating_duration_since(started_at)).collect();
     assert!(attempts.len() < 40, "{attempts:?}");
     assert!(attempts[attempts.len() - 1] < Duration::from_secs(13), "{attempts:?}");
-    assert_eq!(node.daemon.unreached_in_cluster(), 1);
-    assert_eq!(node.daemon.delays_of_cluster().count(), 0);
+    assert_eq!(node.daemon.unreachable_endpoint_count(), 1);
+    assert_eq!(node.daemon.convergence_times().count(), 0);
     node.set_liveness(3, Liveness::Alive);
-    assert_eq!(node.daemon.next_greeting(), None, "a returning host's endpoints are not probed");
+    assert_eq!(
+        node.daemon.next_reachability_probe(),
+        None,
+        "a returning host's endpoints are not probed"
+    );
 }
 
 /// After an upgrade, a host's networks are synchronised one after the other.
@@ -296,7 +303,7 @@ fn old_remote_endpoints_are_kept_until_their_network_has_synchronised() {
     let mut node = with_remote_endpoint(&[1, 2]);
     for (awaited, count) in [([5000].into(), 1), ([6000].into(), 0)] {
         let update = RemoteRecords { awaited, ..RemoteRecords::default() };
-        node.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
+        node.daemon.apply_cluster_events([ClusterEvent::Said(HostId(2), update)]);
         assert_eq!(remote_rows(&node).len(), count);
     }
     assert!(node.daemon.cluster.state.hosts.records.is_empty());
@@ -335,8 +342,11 @@ fn local_network_named_like_a_cluster_network_stays_local() {
     let app_network = ("app", 7002, "10.6.0.0/24");
     node.set_networks(&[("db", 7000, "10.8.0.0/24"), ("far", 7001, "10.7.0.0/24"), app_network]);
     for network in ["db", "far"] {
-        assert_eq!(node.daemon.needs(Kind::Endpoint, &memory_endpoint(network, "x")), None);
-        assert_eq!(node.daemon.give_up(network).unwrap(), None);
+        assert_eq!(
+            node.daemon.required_allocation(Kind::Endpoint, &memory_endpoint(network, "x")),
+            None
+        );
+        assert_eq!(node.daemon.leave_cluster_network(network).unwrap(), None);
     }
     node.set_networks(&[]);
     assert!(node.model().networks.contains_key("db"));
@@ -360,7 +370,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
         ClusterEvent::Said(HostId(host.into()), RemoteRecords { records, ..Default::default() })
     };
     let started_at = Instant::now();
-    node.daemon.follow_cluster([records_event(2, ENDPOINTS), records_event(3, ENDPOINTS)]);
+    node.daemon.apply_cluster_events([records_event(2, ENDPOINTS), records_event(3, ENDPOINTS)]);
     println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started_at.elapsed());
     let remote_count = |node: &TestDaemon| node.model().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
@@ -372,19 +382,21 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     assert_one_rejected(&node);
     node.set_liveness(3, Liveness::Dead);
     assert_eq!(remote_count(&node), per_host - 1);
-    node.daemon
-        .follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), records_event(2, 9)]);
+    node.daemon.apply_cluster_events([
+        ClusterEvent::Liveness(HostId(3), Liveness::Alive),
+        records_event(2, 9),
+    ]);
     assert_eq!(remote_count(&node), per_host + 7);
     let time_event = |node: &mut TestDaemon, change: ClusterEvent| {
         let started_at = Instant::now();
-        node.daemon.follow_cluster([change]);
+        node.daemon.apply_cluster_events([change]);
         started_at.elapsed()
     };
     let bulk_time = time_event(&mut node, records_event(2, 200));
     assert_eq!(remote_count(&node), per_host + 198 - 1);
     // Take the fastest of several runs, since preemption on a busy machine can slow any single run.
     let time_removal = |_| {
-        node.daemon.follow_cluster([records_event(2, 200)]);
+        node.daemon.apply_cluster_events([records_event(2, 200)]);
         time_event(&mut node, records_event(2, 199))
     };
     let single_time = (0..5).map(time_removal).min().unwrap();
@@ -421,6 +433,6 @@ fn rejected_peer_is_not_retried_until_the_model_changes() {
     let topology = &node.daemon.cluster.topology;
     assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
     assert!(remote_rows(&node).is_empty());
-    node.daemon.fit_in();
+    node.daemon.maintain_cluster();
     assert!(!node.daemon.cluster.state.should_retry_rejected, "a retry without a change");
 }

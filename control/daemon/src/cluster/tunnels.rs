@@ -101,7 +101,7 @@ impl TunnelMonitor {
             }
         }
         if !frames.is_empty() {
-            switch.plane.say(frames);
+            switch.plane.send_from_host_stack(frames);
         }
     }
 

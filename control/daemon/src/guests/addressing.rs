@@ -122,7 +122,8 @@ impl Daemon {
 
     fn is_free_for(&self, attachment: &Attachment, address: IpAddr) -> bool {
         let network = &attachment.network;
-        let owner = self.local.model().resident(network.id, &BackendTarget::Address(address, None));
+        let owner =
+            self.local.model().address_owner(network.id, &BackendTarget::Address(address, None));
         owner.is_none_or(|owner| owner.mac == attachment.guest.mac)
             && network.spec.reservation(address).is_none()
             && network.spec.subnets.iter().all(|subnet| subnet.gateway != Some(address))

@@ -150,7 +150,7 @@ impl Daemon {
 
     fn send_to_guest(&self, attachment: &Attachment, frame: Vec<u8>) {
         let to = Some(Egress { port: attachment.endpoint.id, segment: attachment.network.id });
-        self.local.switch.plane.say(vec![Outgoing {
+        self.local.switch.plane.send_from_host_stack(vec![Outgoing {
             host: attachment.network.host,
             to,
             frame: frame.into(),
@@ -179,7 +179,7 @@ impl Daemon {
             to: Some(Egress { port: *port, segment: network.id }),
             frame: frame.into(),
         });
-        self.local.switch.plane.say(frames.collect());
+        self.local.switch.plane.send_from_host_stack(frames.collect());
     }
 }
 

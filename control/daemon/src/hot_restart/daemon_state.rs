@@ -34,13 +34,13 @@ impl StateTransfer<'_> {
         let keys = local.keys.stop();
         // The key exchange thread has stopped, so the queued batches are its last SA changes. They are applied before the export.
         let queued_batches = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
-        local.switch.agree(queued_batches).map_err(Error::Switch)?;
+        local.switch.install_negotiated_sas(queued_batches).map_err(Error::Switch)?;
         // The new process starts its own cluster thread, and takes over gossip at the commit.
         cluster.state.thread.end_except_gossip();
         local.close_store();
         local.switch.host_network.flush_conntrack();
         let switch = &local.switch;
-        let associations = switch.ways().ends().map(|(peer, is_static, sa, end)| {
+        let associations = switch.peer_paths().all_sas().map(|(peer, is_static, sa, end)| {
             let first_iv = if let SaEnd::Outbound(end) = &end { end.first_iv() } else { 0 };
             (HandoffSa::of(peer, is_static, first_iv, end.direction(), sa), end)
         });
@@ -48,11 +48,11 @@ impl StateTransfer<'_> {
         let (remote_records, services) = cluster.export_records(local);
         let state = HandoffState {
             settings: Some(FixedSettings::from_host(local.host())),
-            ids: Some(switch.inventory.register()),
-            plane: Some(switch.plane.bequeath(&switch.ports, switch.cores(), files)?),
+            ids: Some(switch.inventory.export_ids()),
+            plane: Some(switch.plane.export_handoff(&switch.ports, switch.cores(), files)?),
             keys,
             associations,
-            mtus: switch.ways().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
+            mtus: switch.peer_paths().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
             failing: switch.failing(),
             view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),
             remote_records,
@@ -70,7 +70,7 @@ impl StateTransfer<'_> {
         local.keys.restart(&identity, local.switch.cores().len(), &state_dir)?;
         local.update_key_peers();
         cluster.restart_thread(local, identity)?;
-        local.switch.renew_way_out();
+        local.switch.reapply_host_rules();
         Ok(())
     }
 
@@ -83,11 +83,12 @@ impl StateTransfer<'_> {
             let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
             Batch::inherited(peer.id, negotiated_sas.filter_map(install_command).collect())
         });
-        self.local.switch.agree(batches.collect()).map_err(Error::Switch)?;
+        self.local.switch.install_negotiated_sas(batches.collect()).map_err(Error::Switch)?;
 
-        let installed_sas = self.local.switch.ways().ends().map(|(peer, is_static, sa, end)| {
-            ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
-        });
+        let installed_sas =
+            self.local.switch.peer_paths().all_sas().map(|(peer, is_static, sa, end)| {
+                ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
+            });
         let installed_sas: HashMap<_, _> = installed_sas.collect();
         let matching_sa = |old: &HandoffSa| {
             let sa = old.sa()?;
@@ -98,7 +99,7 @@ impl StateTransfer<'_> {
         let sa_ends: Vec<_> = sas.iter().map(matching_sa).collect();
         for end in sa_ends.iter().flatten().filter(|end| end.direction() == Direction::Outbound) {
             // The SA must not encrypt until it has the old process's sequence number.
-            let _ = end.give_away();
+            let _ = end.export_and_disable();
         }
         Ok(sa_ends)
     }

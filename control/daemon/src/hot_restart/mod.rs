@@ -36,7 +36,7 @@
 //! | MAC table, packet memory | the same | reinitializes them, and reports it |
 //!
 //! No SA sequence number is ever used twice. The process that hands over a counter can no longer
-//! use it ([`SaEnd::give_away`](switch::sa::end::SaEnd::give_away)), and a rollback skips the numbers that
+//! use it ([`SaEnd::export_and_disable`](switch::sa::end::SaEnd::export_and_disable)), and a rollback skips the numbers that
 //! the new process may have used.
 
 mod channel;

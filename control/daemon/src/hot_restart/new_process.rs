@@ -38,7 +38,7 @@ pub struct TakenOver {
 impl OldProcess {
     /// Connects to the old process on standard input. `protocol` is that process's version.
     /// It fails with [`Error::Alone`] without an old process, and [`Error::Protocol`] on a mismatch.
-    pub fn meet(protocol: u32) -> Result<Self, Error> {
+    pub fn connect(protocol: u32) -> Result<Self, Error> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         stream.peer_addr().map_err(|_| Error::Alone)?;
         let mut old_process = Self(HandoffChannel(stream));
@@ -58,7 +58,7 @@ impl OldProcess {
 
     /// Takes over from the old process, and returns after it has exited.
     /// After an error the old process keeps running, and this one must exit.
-    pub fn succeed(&mut self, path: &Path) -> Result<TakenOver, Error> {
+    pub fn take_over(&mut self, path: &Path) -> Result<TakenOver, Error> {
         // Validate the configuration before the old process releases anything.
         config::ConfigFile::load(path).map_err(crate::Error::from)?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
@@ -79,12 +79,12 @@ impl OldProcess {
         let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
         let expects_commit = state.sends_commit;
-        let (mut daemon, sa_ends) = Daemon::succeed(path, state, &mut files)?;
+        let (mut daemon, sa_ends) = Daemon::start_from_handoff(path, state, &mut files)?;
         if let Some(reason) = daemon.switch().plane.conntrack_takeover_error() {
             self.refuse(&reason);
             return Err(Error::Refused(reason.to_owned()));
         }
-        let reinit_notes = daemon.switch().plane.anew();
+        let reinit_notes = daemon.switch().plane.reset_warnings();
         for message in &reinit_notes {
             tracing::warn!("{message}");
         }
@@ -133,7 +133,7 @@ impl OldProcess {
         if let Some(counters) =
             counters_json.and_then(|(text, _)| serde_json::from_slice(&text).ok())
         {
-            daemon.switch_mut().count_on(&counters);
+            daemon.switch_mut().import_counters(&counters);
         }
         let has_commit = expects_commit && self.0.receive().is_ok();
         daemon.cluster().start_gossip();
@@ -147,7 +147,7 @@ impl OldProcess {
             tracing::warn!("the old process did not exit within {EXIT_TIMEOUT:?}: killing it");
             self.0.kill_peer();
         }
-        if let Err(error) = daemon.settle_in() {
+        if let Err(error) = daemon.complete_hot_restart() {
             tracing::error!(%error, "cannot complete the cleanup after the hot restart");
         }
     }

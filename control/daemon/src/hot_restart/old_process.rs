@@ -31,7 +31,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// Hands over to a new process. Meanwhile packets are forwarded, but API changes wait. After a failure this process keeps running, and the
-/// caller must fetch new channels from [`Daemon::agreements`] and [`Daemon::news_of_cluster`].
+/// caller must fetch new channels from [`Daemon::take_sa_receiver`] and [`Daemon::take_cluster_events`].
 pub fn hand_over(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -49,7 +49,7 @@ pub fn hand_over(
         Err(error) => {
             // Kill the new process first: it holds the exclusive resources.
             drop(new_process);
-            if let Err(error) = daemon.stay() {
+            if let Err(error) = daemon.abort_hot_restart() {
                 tracing::error!(%error, "hot restart rollback failed: restart heddle");
             }
             return Err(error);
@@ -73,7 +73,7 @@ fn transfer_state(
     new_process: &mut NewProcess,
 ) -> Result<(Vec<String>, Duration), Error> {
     let mut files = FdList::default();
-    let (mut state, sa_ends) = daemon.bequeath(sa_batches, &mut files)?;
+    let (mut state, sa_ends) = daemon.export_handoff(sa_batches, &mut files)?;
     state.sends_commit = new_process.adopts_flows;
     state.api = Some(files.add(api.try_clone_to_owned()?));
     if let Some(docker) = docker {
@@ -88,7 +88,8 @@ fn transfer_state(
     let plane = &daemon.switch().plane;
     let (pause, sa_counters) = plane.urgently(|| switch_over(plane, &sa_ends, new_process))??;
     // A send error is ignored: either the new process has exited, or its port counters start from zero.
-    let port_counters = serde_json::to_vec(&daemon.switch().counted()).map_err(io::Error::from)?;
+    let port_counters =
+        serde_json::to_vec(&daemon.switch().export_counters()).map_err(io::Error::from)?;
     let _ = new_process.channel.send_bytes(&port_counters);
     if let Some(status) = new_process.wait_for_exit(ROLLBACK_WINDOW) {
         roll_back(plane, &sa_ends, &sa_counters)?;
@@ -108,8 +109,8 @@ fn switch_over(
     new_process: &mut NewProcess,
 ) -> Result<(Duration, SaCounters), Error> {
     let started = monotonic();
-    plane.rest()?;
-    let sa_counters: SaCounters = sa_ends.iter().map(SaEnd::give_away).collect();
+    plane.pause()?;
+    let sa_counters: SaCounters = sa_ends.iter().map(SaEnd::export_and_disable).collect();
     match new_process.start_forwarding(&encode_sa_counters(started, &sa_counters)) {
         Ok(pause) => Ok((pause, sa_counters)),
         Err(error) => {
@@ -124,7 +125,7 @@ fn switch_over(
 /// Resumes forwarding after the new process has exited.
 fn roll_back(plane: &Plane, sa_ends: &[SaEnd], sa_counters: &SaCounters) -> Result<(), Error> {
     for (end, sa_counters) in sa_ends.iter().zip(sa_counters) {
-        end.take_back(sa_counters);
+        end.resume(sa_counters);
     }
     Ok(plane.resume()?)
 }

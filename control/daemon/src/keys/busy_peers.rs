@@ -40,7 +40,7 @@ impl BusyPeers {
 
     /// Rewrites the file from the tunnels' counters, unless that was done recently.
     pub(crate) fn sample(&mut self, switch: &Switch, now: Instant) {
-        if now < self.sampled_at + SAMPLE_INTERVAL || switch.ways().usage().next().is_none() {
+        if now < self.sampled_at + SAMPLE_INTERVAL || switch.peer_paths().usage().next().is_none() {
             return;
         }
         self.sampled_at = now;

@@ -62,7 +62,7 @@ impl LocalState {
             let errors = match self.plan(cluster, file, &mut desired, &mut skipped) {
                 Ok(plan) => {
                     skipped.append(&mut unplaced_objects);
-                    return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
+                    return Ok(FullPlan { plan, validator: desired.into_validator(), skipped });
                 }
                 Err(SwitchError::Plan(errors)) => errors,
                 Err(error) => return Err(Error::Switch(error)),
@@ -95,11 +95,11 @@ impl LocalState {
         let (mut desired, mut skipped) =
             Desired::of_file(file, objects, &self.guest_states, Some(&self.validator));
         let plan = self.plan(cluster, file, &mut desired, &mut skipped).ok()?;
-        let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_for_good);
+        let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_overridden);
         if !is_complete || self.switch.inventory.affects_remotes(&plan) {
             return None;
         }
-        Some(FullPlan { plan, validator: desired.into_census(), skipped })
+        Some(FullPlan { plan, validator: desired.into_validator(), skipped })
     }
 
     /// Completes `desired` with the host's and the cluster's settings, and plans it.
@@ -110,13 +110,13 @@ impl LocalState {
         desired: &mut Desired,
         skipped: &mut Vec<Skipped>,
     ) -> Result<Plan, SwitchError> {
-        desired.number(&cluster.assigned_vnis());
-        desired.lead_out(&file.config.outside, skipped);
+        desired.assign_vnis(&cluster.assigned_vnis());
+        desired.add_host_links(&file.config.outside, skipped);
         let plan = self.switch.plan(desired)?;
         if !allocates_used_port(&plan) {
             return Ok(plan);
         }
-        desired.leave_out(host_listeners::ports());
+        desired.exclude_ports(host_listeners::ports());
         self.switch.plan(desired)
     }
 
@@ -169,11 +169,13 @@ impl LocalState {
         let affects_keys = plan.changes.iter().any(|change| {
             let is_endpoint =
                 matches!(change, Change::EndpointAdded(_) | Change::EndpointRemoved(_));
-            change.is_of_sharing() || change.is_of_service() || is_endpoint
+            change.affects_shared_networks() || change.concerns_service() || is_endpoint
         });
         // A change to another host's service can affect this host's records too, because they list its failing local backends.
-        let affects_records =
-            plan.changes.iter().any(|change| !is_remote_change(change) || change.is_of_service());
+        let affects_records = plan
+            .changes
+            .iter()
+            .any(|change| !is_remote_change(change) || change.concerns_service());
         let removes_network =
             plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
         let removes_endpoint = plan
@@ -183,7 +185,7 @@ impl LocalState {
         cluster.on_changes(&plan.changes, started);
         // Publish the records first, so that they replicate while the device is created: other hosts drop a new endpoint's packets until
         // they have its record.
-        let changes = plan.changes.iter().filter(|change| !change.is_of_service());
+        let changes = plan.changes.iter().filter(|change| !change.concerns_service());
         if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
             cluster.publish_records_of(self, plan.next.model());
         }
@@ -191,7 +193,7 @@ impl LocalState {
         let is_requested =
             !self.model().networks.is_empty() && plan.changes.iter().any(is_local_object);
         crate::names::update_log_names(self.model(), plan.next.model());
-        let result = self.switch.carry_out(plan);
+        let result = self.switch.apply_plan(plan);
         self.exit_on_error(result)?;
         if is_requested {
             self.switch.replace_host_rules();

@@ -22,11 +22,11 @@ impl LocalState {
     ) -> Result<(), Error> {
         // An incremental update takes constant time. Objects that others depend on always need a full plan.
         if let Some(step) = kind.incremental_step(self.object(kind, key), new.as_ref())
-            && self.skipped_objects.iter().all(Skipped::is_for_good)
+            && self.skipped_objects.iter().all(Skipped::is_overridden)
         {
             self.validator.step(&step).map_err(|problems| conflict_error(kind, key, problems))?;
             let edits = store_edits(kind, key, new.as_ref());
-            let plan = self.switch.step(&step).map_err(Error::Plan);
+            let plan = self.switch.plan_incremental(&step).map_err(Error::Plan);
             let plan = plan.map(|plan| plan.filter(|plan| !allocates_used_port(plan)));
             let plan = plan.map(|plan| with_body(plan?, &step, new.as_ref()));
             let result = plan
@@ -58,7 +58,7 @@ impl LocalState {
         cluster: &mut impl ClusterHooks,
         remotes: Vec<(String, Option<Stored>)>,
     ) {
-        if remotes.is_empty() || !self.skipped_objects.iter().all(Skipped::is_for_good) {
+        if remotes.is_empty() || !self.skipped_objects.iter().all(Skipped::is_overridden) {
             return;
         }
         let started = Instant::now();
@@ -68,10 +68,10 @@ impl LocalState {
             let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
                 continue;
             };
-            if let Ok(Some(step_plan)) = plan.next.step(&step, since_epoch())
+            if let Ok(Some(step_plan)) = plan.next.plan_incremental(&step, since_epoch())
                 && let Some(step_plan) = with_body(step_plan, &step, new.as_ref())
             {
-                plan.join(step_plan);
+                plan.merge(step_plan);
                 put_object(&mut self.objects, Kind::Remote, &key, new);
             } else {
                 self.undo_validation(step);

@@ -68,11 +68,11 @@ impl LocalState {
         let State { mut leases, mut published, vnis, drains, .. } = stored;
         let FullPlan { mut plan, validator, skipped } = loop {
             let ipam = Ipam::restore(ipam::QUARANTINE, leases.iter().cloned(), since_epoch());
-            let inventory = Inventory::new(ipam).numbered(vnis.iter().cloned());
-            let inventory = inventory.publishing(published.iter().cloned());
-            let inventory = inventory.draining(drains.iter().cloned());
+            let inventory = Inventory::new(ipam).with_vnis(vnis.iter().cloned());
+            let inventory = inventory.with_published_ports(published.iter().cloned());
+            let inventory = inventory.with_drains(drains.iter().cloned());
             self.switch.inventory = match &ids {
-                Some(ids) => inventory.registered(ids.clone()),
+                Some(ids) => inventory.with_ids(ids.clone()),
                 None => inventory,
             };
             cluster.assign_address_blocks(&mut self.switch.inventory);
@@ -109,7 +109,7 @@ impl LocalState {
         if self.had_only_shared_link() {
             self.switch.host_network.inherit_networks(plan.next.model());
         }
-        if !self.switch.plane.is_heir() {
+        if !self.switch.plane.is_taking_over() {
             self.remove_stale_devices(plan.next.model());
         }
         self.commit(cluster, plan, &[])?;
@@ -127,7 +127,7 @@ impl LocalState {
     /// data plane's, and the inner one the store's.
     pub(crate) fn finish_takeover(&mut self) -> Result<Result<(), Error>, Error> {
         let store_result = self.store.release();
-        let switch_result = self.switch.settle_in();
+        let switch_result = self.switch.complete_hot_restart();
         self.remove_stale_devices(&self.model().clone());
         self.clean_private_namespaces();
         self.exit_on_error(switch_result)?;
@@ -140,7 +140,7 @@ impl LocalState {
         if let Err(error) = remove_forgotten(self.switch.instance(), is_endpoint) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
-        if let Err(error) = self.switch.plane.backstage_mut().sweep() {
+        if let Err(error) = self.switch.plane.port_resources_mut().sweep() {
             tracing::warn!(%error, "cannot clean up heddle's private network namespace");
         }
     }

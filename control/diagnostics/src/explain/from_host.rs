@@ -84,14 +84,14 @@ impl HostKernel<'_> {
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| host_device_name(model, port) == Some(&device.name))?;
-        let owner = model.resident(port.segment, &BackendTarget::Address(address, None));
+        let owner = model.address_owner(port.segment, &BackendTarget::Address(address, None));
         Some((port, [port.mac, owner.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
     }
 
     fn is_endpoint(&self, address: IpAddr) -> bool {
         let target = BackendTarget::Address(address, None);
         let mut networks = self.model.networks.values();
-        networks.any(|network| self.model.resident(network.id, &target).is_some())
+        networks.any(|network| self.model.address_owner(network.id, &target).is_some())
     }
 
     /// The address to which the kernel DNATs a published port; `None` also if XDP redirects the packet to heddle before netfilter sees it.

@@ -154,7 +154,8 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         Host::Name(name) => BackendTarget::Endpoint(name.clone()),
     };
     let sender_port_in = |network: &Arc<Network>| {
-        let local_port = model.resident(network.id, &target)?.endpoint.map(IngressPort::Endpoint);
+        let local_port =
+            model.address_owner(network.id, &target)?.endpoint.map(IngressPort::Endpoint);
         let find_peer = || model.peers.get(model.host(network.id, &target)?);
         local_port.or_else(|| Some(IngressPort::Peer(find_peer()?)))
     };
@@ -256,7 +257,9 @@ impl<'m> InternalFlow<'m> {
         let target = BackendTarget::Address(addresses[0], None);
         let source_mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
-            _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac),
+            _ => {
+                model.address_owner(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac)
+            }
         };
         Ok(Self { model, ingress, network, segment, vlan, addresses, source_mac })
     }
@@ -308,7 +311,8 @@ impl<'m> InternalFlow<'m> {
         if is_gateway || is_service {
             return NextHop::Mac(self.network.gateway_mac);
         }
-        let endpoint = self.model.resident(self.segment, &BackendTarget::Address(next_hop, None));
+        let endpoint =
+            self.model.address_owner(self.segment, &BackendTarget::Address(next_hop, None));
         endpoint.map_or(NextHop::Unknown(next_hop), |endpoint| NextHop::Mac(endpoint.mac))
     }
 
@@ -338,7 +342,7 @@ fn select_network<'m>(
     let is_in_network = |network: &&Network, end: &End| match &end.host {
         Host::Address(address) => network.spec.subnet_of(*address).is_some(),
         Host::Name(name) => {
-            model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
+            model.address_owner(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
         }
     };
     let network_of = |end| networks().find(|network| is_in_network(network, end));
@@ -387,13 +391,15 @@ fn resolve_addresses(
 ) -> Result<[IpAddr; 2], RequestError> {
     let addresses_of = |host: &Host| match host {
         Host::Address(address) => vec![*address],
-        Host::Name(name) => match model.resident(segment, &BackendTarget::Endpoint(name.clone())) {
-            Some(endpoint) => endpoint.addresses.iter().map(|prefix| prefix.addr()).collect(),
-            None => {
-                let service = model.listening.get(&(segment, name.clone()));
-                service.map(|service| service.vips.clone()).unwrap_or_default()
+        Host::Name(name) => {
+            match model.address_owner(segment, &BackendTarget::Endpoint(name.clone())) {
+                Some(endpoint) => endpoint.addresses.iter().map(|prefix| prefix.addr()).collect(),
+                None => {
+                    let service = model.listening.get(&(segment, name.clone()));
+                    service.map(|service| service.vips.clone()).unwrap_or_default()
+                }
             }
-        },
+        }
     };
     let from = addresses_of(&flow.source.host);
     let to = addresses_of(&flow.destination.host);

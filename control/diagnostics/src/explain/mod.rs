@@ -100,7 +100,7 @@ impl Simulator {
     pub fn of(switch: &Switch) -> Self {
         let plane = &switch.plane;
         let model = switch.inventory.model();
-        let active_ports = switch.ports.iter().filter(|(_, port)| port.served().is_some());
+        let active_ports = switch.ports.iter().filter(|(_, port)| port.open_generation().is_some());
         let has_nat_entries = plane.entries_created()[0] > 0;
         let has_acls = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
@@ -113,7 +113,7 @@ impl Simulator {
         };
         Self {
             model: model.clone(),
-            paths: switch.ways().rehearsal(model),
+            paths: switch.peer_paths().for_dry_run(model),
             host_setup: switch.host_network.setup().cloned(),
             active_ports: active_ports.map(|(id, _)| *id).collect(),
             now: plane.now(),
@@ -143,7 +143,7 @@ impl Simulator {
         if let Some((table, sockets)) = nat_table.as_ref().zip(input.sockets)
             && table
                 .iter(self.now.tick())
-                .any(|(entry, phase)| !phase.is_over() && has_tcp_endpoints(&entry, sockets))
+                .any(|(entry, phase)| !phase.is_closed() && has_tcp_endpoints(&entry, sockets))
         {
             input = self.build_ingress_frame(request, false)?.0;
         }

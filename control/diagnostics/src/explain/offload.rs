@@ -37,7 +37,7 @@ impl FlowOffload {
 impl OffloadState {
     pub(super) fn of(plane: &Plane) -> Self {
         let devices = plane.offloaded().map(|sweeper| Arc::clone(sweeper.devices()));
-        Self(match plane.backstage().offload().obstacle() {
+        Self(match plane.port_resources().offload().unavailable_reason() {
             Some(reason) => Err(reason.to_owned()),
             None => Ok(devices.unwrap_or_default()),
         })

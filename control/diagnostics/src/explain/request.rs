@@ -128,7 +128,7 @@ impl Host {
         model.networks.get(network_name).is_some_and(|network| match self {
             Self::Address(address) => network.spec.subnet_of(*address).is_some(),
             Self::Name(name) => {
-                model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
+                model.address_owner(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
                     || model.listening.contains_key(&(network.id, name.clone()))
                     || containers::find_endpoints(model, name)
                         .iter()

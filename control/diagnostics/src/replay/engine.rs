@@ -83,7 +83,7 @@ impl OfflineEngine {
         // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for its transmission.
         let (producer, trace_events) =
             RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
-        switch.follow(Some(Tracer::new(Filter::default(), producer)));
+        switch.set_tracer(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
         let (mut host_stack, to_host) = SteppedHost::new(host_pool, to_worker);
         // There is only one worker, so it needs no ring to other workers.
@@ -139,10 +139,10 @@ impl OfflineEngine {
         limit: Nanos,
         set_time: impl FnOnce(Nanos),
     ) -> Option<(Vec<PortId>, Vec<Reason>)> {
-        let deadline = self.engine.held_until().filter(|deadline| *deadline <= limit)?;
+        let deadline = self.engine.deferred_until().filter(|deadline| *deadline <= limit)?;
         let time = deadline.max(self.engine.pipeline().state().now);
         set_time(time);
-        self.engine.run_errands(&mut self.batch, time);
+        self.engine.process_pending(&mut self.batch, time);
         self.engine.flush();
         let mut events = self.take_events();
         self.run_host_stack(time);
@@ -156,7 +156,7 @@ impl OfflineEngine {
 
     pub(crate) fn trace_frame(&mut self, time: Nanos, port: PortId, bytes: &[u8]) -> FrameTrace {
         self.age_fdb(time);
-        self.engine.run_errands(&mut self.batch, time);
+        self.engine.process_pending(&mut self.batch, time);
         self.engine.flush();
         let drops_before = self.drop_counts(port);
         match Packet::holding(self.engine.pool(), port, bytes) {
@@ -181,7 +181,7 @@ impl OfflineEngine {
 
     fn run_host_stack(&mut self, now: Nanos) {
         while self.host_stack.turn(now) {
-            self.engine.run_errands(&mut self.batch, now);
+            self.engine.process_pending(&mut self.batch, now);
             self.engine.flush();
             self.engine.pool().collect();
         }
@@ -200,8 +200,9 @@ impl OfflineEngine {
             return;
         }
         let tables = self.tables.current();
-        let retired_slots =
-            self.fdb_sweeper.sweep(self.fdb_sweeper.buckets(), |row| tables.remembers(row, tick));
+        let retired_slots = self
+            .fdb_sweeper
+            .sweep(self.fdb_sweeper.buckets(), |row| tables.is_learned_mac_valid(row, tick));
         // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new generation.
         let generation = self.tables.advance();
         self.engine.pipeline().begin(now);

@@ -112,7 +112,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
     let mut paths = PeerPaths::default();
     // Derive the ESP IVs from the clock, as the daemon does, so that replaying with a production key cannot reuse an IV.
-    paths.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
+    paths.install_static_sas(&model, &StaticSa::load(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in ports_with_captures(&model) {
         let path = output_path(options, name);

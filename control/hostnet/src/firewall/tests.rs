@@ -312,14 +312,14 @@ fn allow_rules_survive_dropping_the_watcher_but_not_closing_it() {
     in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let mut watcher = Watcher::new(state);
-        watcher.follow(Some(access(&SUBNETS, true)));
+        watcher.allow(Some(access(&SUBNETS, true)));
         drop(watcher);
         let deadline = Instant::now() + Duration::from_secs(30);
         while forward_rules("iptables-nft") != ALLOW_RULES {
             assert!(Instant::now() < deadline, "the rules are not added");
         }
         let mut watcher = Watcher::new(state);
-        watcher.follow(Some(access(&SUBNETS, true)));
+        watcher.allow(Some(access(&SUBNETS, true)));
         watcher.close();
         assert_eq!(forward_rules("iptables-nft"), [""; 0]);
     });

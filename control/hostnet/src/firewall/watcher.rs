@@ -42,7 +42,7 @@ impl Watcher {
     }
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
-    pub fn follow(&mut self, access: Option<Access>) {
+    pub fn allow(&mut self, access: Option<Access>) {
         self.set_desired(access.map(|access| (access, HostSetup::default())));
     }
 
@@ -92,7 +92,7 @@ impl Watcher {
 
     /// Removes the rules, and waits until that is done.
     pub fn close(&mut self) {
-        self.follow(None);
+        self.allow(None);
         if let Some((sender, thread)) = self.thread.take() {
             drop(sender);
             _ = thread.join();

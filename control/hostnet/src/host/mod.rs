@@ -92,7 +92,7 @@ impl Host {
     }
 
     /// The subnets with a route, and why the others have none.
-    pub fn choice(&self) -> &Choice {
+    pub fn route_choice(&self) -> &Choice {
         &self.route_choice
     }
 
@@ -235,7 +235,7 @@ impl Host {
         }
         self.configure_link();
         // While the table that restricts forwarding stays installed, keep watching for Docker's bridges, which it must exempt.
-        self.firewall_watcher.follow(self.record.guarded.clone().map(Access::empty));
+        self.firewall_watcher.allow(self.record.guarded.clone().map(Access::empty));
     }
 
     /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
@@ -253,7 +253,7 @@ impl Host {
     }
 
     /// Applies the setup again in full, ignoring the cached state.
-    pub fn renew(&mut self) {
+    pub fn reapply(&mut self) {
         if self.setup.is_some() {
             for rules in self.tables.values_mut() {
                 rules.table.chains.clear();

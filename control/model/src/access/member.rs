@@ -40,15 +40,18 @@ impl Model {
 
     /// The endpoint that has an address.
     pub fn member_at(&self, segment: SegmentId, address: IpAddr) -> Option<Member<'_>> {
-        self.member((segment, self.resident(segment, &BackendTarget::Address(address, None))?.mac))
+        self.member((
+            segment,
+            self.address_owner(segment, &BackendTarget::Address(address, None))?.mac,
+        ))
     }
 
     /// The endpoints behind a service, with those that drain.
     pub fn backends_of<'m>(&'m self, service: &'m Service) -> impl Iterator<Item = Member<'m>> {
         let segment = service.segment;
-        service
-            .targets()
-            .filter_map(move |target| self.member((segment, self.resident(segment, target)?.mac)))
+        service.targets().filter_map(move |target| {
+            self.member((segment, self.address_owner(segment, target)?.mac))
+        })
     }
 
     fn member(&self, key: MacKey) -> Option<Member<'_>> {

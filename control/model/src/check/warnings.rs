@@ -139,7 +139,7 @@ pub fn unknown_subjects(
 }
 
 fn is_known(model: &Model, segment: SegmentId, name: &str) -> bool {
-    model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
+    model.address_owner(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
         || model.services.get(name).is_some_and(|service| service.segment == segment)
         || model.networks.contains_key(name)
 }
@@ -158,7 +158,7 @@ fn backend_warning(
         BackendTarget::Address(address, _) if network.subnet_of(address).is_none() => {
             "is outside the network's subnets, and can never be reached"
         }
-        _ if model.resident(service.segment, target).is_some() => return None,
+        _ if model.address_owner(service.segment, target).is_some() => return None,
         _ if !model.with_alias(service.segment, target).is_empty() => return None,
         _ => "is no endpoint of its network, and gets no connections yet",
     })

@@ -151,7 +151,7 @@ impl Ipam {
 
     /// Sets this host's address blocks, by network. Other addresses are allocated only once these
     /// are exhausted.
-    pub fn choose_from(&mut self, address_blocks: BTreeMap<String, Vec<AddressBlock>>) {
+    pub fn set_local_blocks(&mut self, address_blocks: BTreeMap<String, Vec<AddressBlock>>) {
         self.address_blocks = Arc::new(address_blocks);
     }
 
@@ -173,14 +173,14 @@ impl Ipam {
     }
 
     /// The number of free addresses in this host's blocks of a network, which need not exist yet.
-    pub fn left_to_choose(&self, network: &str, family: Family, now: Duration) -> usize {
+    pub fn free_in_local_blocks(&self, network: &str, family: Family, now: Duration) -> usize {
         let local_blocks = self.address_blocks.get(network).into_iter().flatten();
         let local_blocks = local_blocks.filter(|(first, _)| Family::of(*first) == family);
-        local_blocks.map(|block| self.left_in(network, *block, now)).sum()
+        local_blocks.map(|block| self.free_in_block(network, *block, now)).sum()
     }
 
     /// The number of free addresses in one block.
-    pub fn left_in(&self, network: &str, block: AddressBlock, now: Duration) -> usize {
+    pub fn free_in_block(&self, network: &str, block: AddressBlock, now: Duration) -> usize {
         let addresses = pool::block_addresses(block);
         let Some(state) = self.networks.get(network) else { return addresses.count() };
         let is_free = |address: &IpAddr| {
@@ -190,21 +190,25 @@ impl Ipam {
     }
 
     /// The number of free addresses in each allocation range of a network.
-    pub fn left(&self, network: &str) -> impl Iterator<Item = (IpNet, u128)> {
+    pub fn free_by_range(&self, network: &str) -> impl Iterator<Item = (IpNet, u128)> {
         self.networks.get(network).into_iter().flat_map(|state| {
             state.pools.iter().map(|pool| (pool.subnet.range, pool.free_count(state.in_use())))
         })
     }
 
     /// Sets the addresses that endpoints on other hosts use, so that they are not allocated on this host. Existing leases are unaffected.
-    pub fn set_elsewhere(&mut self, network: &str, addresses: impl IntoIterator<Item = IpAddr>) {
+    pub fn set_remote_addresses(
+        &mut self,
+        network: &str,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) {
         if let Ok(state) = self.network_mut(network) {
             state.remote_ips = addresses.into_iter().map(|address| (address, ())).collect();
         }
     }
 
     /// Marks or unmarks one address as used by an endpoint on another host.
-    pub fn move_elsewhere(&mut self, network: &str, address: IpAddr, is_remote: bool) {
+    pub fn mark_remote_address(&mut self, network: &str, address: IpAddr, is_remote: bool) {
         let Ok(state) = self.network_mut(network) else { return };
         if is_remote {
             state.remote_ips.insert(address, ());
@@ -214,7 +218,7 @@ impl Ipam {
     }
 
     /// The network, address and owner of each local lease whose address another host uses too.
-    pub fn held_elsewhere(&self) -> impl Iterator<Item = (&str, IpAddr, &str)> {
+    pub fn conflicting_leases(&self) -> impl Iterator<Item = (&str, IpAddr, &str)> {
         self.networks.iter().flat_map(|(name, state)| {
             let leases = state.leases.iter().filter(|(address, lease)| {
                 lease.rests_until.is_none() && state.is_remote(**address)
@@ -230,7 +234,7 @@ impl Ipam {
     }
 
     /// Ends an address's quarantine early, for a caller that has its own IPAM.
-    pub fn wake(&mut self, network: &str, address: IpAddr) {
+    pub fn end_quarantine(&mut self, network: &str, address: IpAddr) {
         if let Ok(state) = self.network_mut(network)
             && state.leases.get(&address).is_some_and(|lease| lease.rests_until.is_some())
         {

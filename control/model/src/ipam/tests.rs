@@ -62,16 +62,17 @@ fn free_count_equals_the_number_of_allocatable_addresses() {
             body["ip_range"] = range.into();
         }
         let mut ipam = ipam_with(body);
-        let free_counts = |ipam: &Ipam| ipam.left("lan").map(|(_, left)| left).collect::<Vec<_>>();
+        let free_counts =
+            |ipam: &Ipam| ipam.free_by_range("lan").map(|(_, left)| left).collect::<Vec<_>>();
         assert_eq!(free_counts(&ipam), left);
-        ipam.set_elsewhere("lan", [ip("10.0.9.9"), ip("10.0.7.1")]);
+        ipam.set_remote_addresses("lan", [ip("10.0.9.9"), ip("10.0.7.1")]);
         let mut allocations = 0;
         while allocate_next(&mut ipam, Family::V4, "a", 0).is_ok() {
             allocations += 1;
         }
         assert_eq!((allocations, free_counts(&ipam)), (left[0] + left[1] - 1, vec![0, 0, left[2]]));
     }
-    assert_eq!(Ipam::default().left("lan").count(), 0);
+    assert_eq!(Ipam::default().free_by_range("lan").count(), 0);
 }
 
 #[test]

@@ -16,7 +16,7 @@ impl Planner<'_> {
     pub(super) fn exclude_standby_addresses(&mut self, desired: &Desired) {
         for guest in desired.guests.values().filter(|guest| guest.is_standby) {
             for address in &guest.spec.port.addresses {
-                self.next.ipam.move_elsewhere(&guest.spec.port.network, address.ip, true);
+                self.next.ipam.mark_remote_address(&guest.spec.port.network, address.ip, true);
             }
         }
     }
@@ -48,7 +48,7 @@ impl Planner<'_> {
             let mut endpoint = Endpoint::clone(&endpoint);
             endpoint.addresses.insert(0, net.into());
             self.next.model.insert_endpoint(Arc::new(endpoint));
-            self.next.ipam.move_elsewhere(&network.name, net.addr().into(), true);
+            self.next.ipam.mark_remote_address(&network.name, net.addr().into(), true);
         }
         Some(Guest { spec, mac, is_standby, uses_lan_dhcp })
     }

@@ -7,7 +7,7 @@ use crate::{Ids, Inventory, Model};
 
 impl Inventory {
     /// Exports the port and segment ID assignments for the new process in a hot restart.
-    pub fn register(&self) -> IdTable {
+    pub fn export_ids(&self) -> IdTable {
         let segments = segment_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
         let ports = port_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
         self.ids.export(segments.collect(), ports.collect())
@@ -15,7 +15,7 @@ impl Inventory {
 
     /// Imports the previous process's ID assignments, which apply until
     /// [`forget_owners`](Self::forget_owners).
-    pub fn registered(mut self, table: IdTable) -> Self {
+    pub fn with_ids(mut self, table: IdTable) -> Self {
         self.ids = Ids::import(table);
         self
     }
@@ -71,8 +71,8 @@ mod tests {
         let old = apply_config(&Inventory::default(), CONFIG, &["x", "a"]);
         let toml = CONFIG.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
         let old = apply_config(&old, &toml, &["a", "d"]);
-        let id_table_json = serde_json::to_string(&old.register()).unwrap();
-        let next = Inventory::default().registered(serde_json::from_str(&id_table_json).unwrap());
+        let id_table_json = serde_json::to_string(&old.export_ids()).unwrap();
+        let next = Inventory::default().with_ids(serde_json::from_str(&id_table_json).unwrap());
         let mut next = apply_config(&next, &toml, &["a", "d"]);
         assert_eq!(next.model(), old.model());
 

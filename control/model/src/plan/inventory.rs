@@ -68,12 +68,12 @@ impl Inventory {
     }
 
     /// Restores the stored VNIs.
-    pub fn numbered(self, vnis: impl IntoIterator<Item = (String, Vni)>) -> Self {
+    pub fn with_vnis(self, vnis: impl IntoIterator<Item = (String, Vni)>) -> Self {
         Self { vnis: vnis.into_iter().collect(), ..self }
     }
 
     /// Restores the stored start times of drains.
-    pub fn draining(
+    pub fn with_drains(
         self,
         drains: impl IntoIterator<Item = ((String, config::service::BackendTarget), Duration)>,
     ) -> Self {
@@ -81,7 +81,10 @@ impl Inventory {
     }
 
     /// Restores the stored allocations of published ports.
-    pub fn publishing(self, published: impl IntoIterator<Item = (ListenerKey, u16)>) -> Self {
+    pub fn with_published_ports(
+        self,
+        published: impl IntoIterator<Item = (ListenerKey, u16)>,
+    ) -> Self {
         Self { published_ports: published.into_iter().collect(), ..self }
     }
 
@@ -107,8 +110,8 @@ impl Inventory {
     }
 
     /// Sets this host's address blocks in networks that the cluster manages. Existing leases stay.
-    pub fn choose_from(&mut self, blocks: BTreeMap<String, Vec<ipam::AddressBlock>>) {
-        self.ipam.choose_from(blocks);
+    pub fn set_local_blocks(&mut self, blocks: BTreeMap<String, Vec<ipam::AddressBlock>>) {
+        self.ipam.set_local_blocks(blocks);
     }
 
     /// Marks a locally allocated address as belonging to another host. The next full plan gives its local owner another address.
@@ -123,11 +126,11 @@ impl Inventory {
     ///
     /// Every address, ID or port that can't be allocated, and every conflict.
     pub fn plan(&self, desired: &Desired, now: Duration) -> Result<Plan, Vec<PlanError>> {
-        self.plan_over(desired, &Link::default(), now)
+        self.plan_with_link(desired, &Link::default(), now)
     }
 
     /// Like [`Inventory::plan`], with `link` as the state of the underlay's device.
-    pub fn plan_over(
+    pub fn plan_with_link(
         &self,
         desired: &Desired,
         link: &Link,

@@ -70,7 +70,7 @@ impl Planner<'_> {
     pub(super) fn claim_addresses(&mut self, port: &config::Port) {
         for address in &port.addresses {
             if port.reuse {
-                self.next.ipam.wake(&port.network, address.ip);
+                self.next.ipam.end_quarantine(&port.network, address.ip);
             }
             self.claim_address(&port.network, address.ip, &port.name);
         }
@@ -86,7 +86,7 @@ impl Planner<'_> {
     fn claim_address(&mut self, network: &str, address: IpAddr, owner: &str) {
         // An address that this plan moves to another owner skips the quarantine.
         if self.released_addresses.contains(&(network.to_owned(), address)) {
-            self.next.ipam.wake(network, address);
+            self.next.ipam.end_quarantine(network, address);
         }
         let old_lease = self.next.ipam.lease(network, address).cloned();
         let claim = self.next.ipam.claim(network, address, owner, self.now);

@@ -173,7 +173,7 @@ impl Planner<'_> {
         let ipam = &mut self.next.ipam;
         let mark_vips = |service: &config::Service, is_remote, ipam: &mut Ipam| {
             for vip in service.vips.iter().filter(|_| service.host.is_some()) {
-                ipam.move_elsewhere(&service.network, *vip, is_remote);
+                ipam.mark_remote_address(&service.network, *vip, is_remote);
             }
         };
         if desired.keeps_remotes {
@@ -188,7 +188,7 @@ impl Planner<'_> {
             }
             for network in desired.networks() {
                 let addresses = remote_ips.remove(&*network.name).unwrap_or_default();
-                ipam.set_elsewhere(&network.name, addresses);
+                ipam.set_remote_addresses(&network.name, addresses);
             }
         }
         for service in desired.services() {
@@ -198,7 +198,7 @@ impl Planner<'_> {
 
     /// Rejects remotes and other hosts' services whose addresses are leased locally.
     pub(crate) fn reject_remote_conflicts(&mut self, desired: &Desired) {
-        for (network, address, owner) in self.next.ipam.held_elsewhere() {
+        for (network, address, owner) in self.next.ipam.conflicting_leases() {
             let remote_has_ip = |remote: &config::Remote| {
                 remote.network == network && remote.addresses.iter().any(|a| a.ip == address)
             };
@@ -243,7 +243,7 @@ impl Planner<'_> {
         let plan_remote = |(origin, spec): &(Origin, Arc<config::Remote>)| {
             let network = networks.get(&spec.network)?;
             let remote = Remote::new(*origin, spec, network, *peers.get(&*spec.peer)?);
-            let key = remote.station();
+            let key = remote.mac_key();
             let old = self.old.remotes.get(&key).filter(|old| ***old == remote);
             Some((key, old.cloned().unwrap_or_else(|| Arc::new(remote))))
         };

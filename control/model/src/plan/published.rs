@@ -162,7 +162,7 @@ mod tests {
         // After a restart, the stored port is used even if a new allocation would choose another.
         let stored_port = ports[0] ^ 1;
         let records = plan_a.published.into_iter().map(|record| (record.listening, stored_port));
-        let restored = Inventory::default().publishing(records);
+        let restored = Inventory::default().with_published_ports(records);
         let plan_ab = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
         assert_eq!(published_ports(&plan_ab.next, "a"), [stored_port; 2]);
         assert!(plan_ab.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
@@ -194,10 +194,11 @@ mod tests {
     fn ports_used_by_host_programs_are_not_allocated() {
         let mut desired_state = desired(&dns_services(&[("a", "auto")]), &[]);
         let tcp_ports = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
-        desired_state.leave_out(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
+        desired_state
+            .exclude_ports(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
         let plan = Inventory::default().plan(&desired_state, secs(0)).unwrap();
         assert_eq!(published_ports(&plan.next, "a")[0], 31_067);
-        desired_state.leave_out(tcp_ports.collect());
+        desired_state.exclude_ports(tcp_ports.collect());
         let errors = Inventory::default().plan(&desired_state, secs(0)).unwrap_err();
         assert_eq!(errors, [PlanError::NoPort { service: "a".to_owned() }]);
     }

@@ -48,7 +48,7 @@ pub(crate) fn update_drains(
 impl Inventory {
     /// Plans the end of the drains that have timed out; `None` if there are none. The cost is
     /// proportional to the number of draining backends.
-    pub fn pass(&self, now: Duration) -> Option<Plan> {
+    pub fn plan_drain_timeouts(&self, now: Duration) -> Option<Plan> {
         let service_names = self.drains.keys().map(|(service, _)| service.clone()).collect();
         self.change_status(&service_names, |service| {
             for status in &mut service.standings {
@@ -63,7 +63,7 @@ impl Inventory {
     /// # Errors
     ///
     /// [`PlanError::Vip`] if a subnet is exhausted.
-    pub fn free_for(
+    pub fn free_vips(
         &self,
         service: &config::Service,
         now: Duration,
@@ -78,7 +78,7 @@ impl Inventory {
     }
 
     /// Plans an update of the backends' health in `services`, as `is_failing` reports it; `None` if nothing changes.
-    pub fn judge(
+    pub fn plan_backend_health(
         &self,
         services: &BTreeSet<String>,
         is_failing: impl Fn(&str, &BackendTarget) -> Option<bool>,
@@ -162,7 +162,7 @@ impl Planner<'_> {
         let drains = &self.next.drains;
         let drain_start =
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
-        let standings = Service::standings(old, spec, drain_start, self.now);
+        let standings = Service::backend_statuses(old, spec, drain_start, self.now);
         let removed = Service::removed_backends(old, spec, drains, self.now);
         let ports = published::resolved_listeners(spec, &self.next.published_ports);
         let segment = network.id;

@@ -22,7 +22,11 @@ use crate::{Change, Endpoint, Inventory, Origin, Peer, Plan, PlanError, Remote, 
 impl Inventory {
     /// Plans a step that [`ObjectValidator::step`](config::ObjectValidator::step) has accepted,
     /// without modifying `self`. Returns `None` if a full plan is needed.
-    pub fn step(&self, step: &Step, now: Duration) -> Result<Option<Plan>, Vec<PlanError>> {
+    pub fn plan_incremental(
+        &self,
+        step: &Step,
+        now: Duration,
+    ) -> Result<Option<Plan>, Vec<PlanError>> {
         let mut planner = Planner::new(&self.model, self.clone(), now);
         let result = match step {
             Step::Peer { old, new } => planner.step_peer(old.as_ref(), new.as_ref()),
@@ -109,7 +113,7 @@ impl Plan {
 
     /// Merges `later`, a plan computed from this plan's result, into this one. Both must change only remote endpoints, so that there is
     /// nothing to store. Several changes of one peer are merged into at most one.
-    pub fn join(&mut self, later: Self) {
+    pub fn merge(&mut self, later: Self) {
         self.next = later.next;
         for mut change in later.changes {
             if let Change::PeerChanged { old, new } = &mut change {
@@ -213,7 +217,7 @@ impl Planner<'_> {
         // A guest that is prepared on this host keeps its addresses.
         let is_prepared = model.guest_with_mac(&spec.network, remote.mac).is_some();
         for address in remote.addresses.iter().filter(|_| !is_prepared) {
-            ipam.move_elsewhere(&spec.network, address.addr(), false);
+            ipam.mark_remote_address(&spec.network, address.addr(), false);
         }
         Some(remote)
     }
@@ -226,10 +230,10 @@ impl Planner<'_> {
             self.mark_remote_ip(&spec.network, address.ip, || spec.to_string());
         }
         // A local endpoint may have been assigned the same MAC address. An incremental plan cannot assign it another one.
-        if self.old.residents.contains_key(&remote.station()) {
+        if self.old.residents.contains_key(&remote.mac_key()) {
             return None;
         }
-        self.next.model.remotes.insert(remote.station(), Arc::clone(&remote));
+        self.next.model.remotes.insert(remote.mac_key(), Arc::clone(&remote));
         self.next.model.whereabouts.add_remote(&remote);
         Some(remote)
     }
@@ -336,7 +340,7 @@ impl Planner<'_> {
             let specs = Vec::from_iter(specs.map(|spec| &**spec));
             self.allocate_published_ports(&specs, &BTreeSet::new());
         }
-        if let Some(old_service) = old_service {
+        if let Some(old_service) = &old_service {
             self.release_vips(old_service, new);
         }
         let new_service =
@@ -373,7 +377,7 @@ impl Planner<'_> {
             let network = network.to_owned();
             self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
         }
-        self.next.ipam.move_elsewhere(network, address, true);
+        self.next.ipam.mark_remote_address(network, address, true);
     }
 
     /// Releases the VIPs that the service's `next` version does not keep.
@@ -384,7 +388,7 @@ impl Planner<'_> {
         for vip in BTreeSet::from_iter(service.vips.iter().copied()) {
             let kept_vips = self.leased_ips.entry(owner.clone()).or_default();
             if service.spec.host.is_some() {
-                self.next.ipam.move_elsewhere(name, vip, false);
+                self.next.ipam.mark_remote_address(name, vip, false);
             } else if !next
                 .is_some_and(|(spec, n)| service::keeps_vip(spec, &n.spec, vip, kept_vips))
             {
@@ -408,7 +412,7 @@ fn transpose_lookup<T>(found: Option<Option<T>>) -> Option<Option<T>> {
 fn remote_changes(removed: Option<Arc<Remote>>, added: Option<Arc<Remote>>) -> Vec<Change> {
     match (removed, added) {
         (Some(old), Some(new)) if old == new => Vec::new(),
-        (Some(old), Some(new)) if old.station() == new.station() => {
+        (Some(old), Some(new)) if old.mac_key() == new.mac_key() => {
             vec![Change::RemoteChanged { old, new }]
         }
         (removed, added) => {

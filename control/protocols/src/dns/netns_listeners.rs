@@ -157,7 +157,7 @@ impl NetnsListeners {
         let endpoints_in_netns = || {
             zones.network(segment).filter(|network| network.spec.anti_spoof)?;
             let client_endpoint =
-                zones.model().resident(segment, &BackendTarget::Address(client, None))?;
+                zones.model().address_owner(segment, &BackendTarget::Address(client, None))?;
             let spec = &client_endpoint.endpoint?.spec;
             let netns = spec.device.netns().filter(|_| spec.name.starts_with(PODMAN_PREFIX))?;
             self.endpoints_by_netns.get(&netns.to_string())

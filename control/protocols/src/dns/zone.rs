@@ -334,7 +334,7 @@ fn active_backends<'m>(
 }
 
 fn endpoint_name(model: &Model, segment: SegmentId, address: IpAddr) -> Option<&str> {
-    let owner = model.resident(segment, &BackendTarget::Address(address, None))?;
+    let owner = model.address_owner(segment, &BackendTarget::Address(address, None))?;
     match owner.endpoint {
         Some(endpoint) => Some(&endpoint.spec.name),
         None => model.remotes.get(&(segment, owner.mac))?.spec.name.as_deref(),
@@ -392,7 +392,7 @@ impl NameOwner {
         match (self, other) {
             (Self::Service(a), Self::Service(b)) => a.spec.name == b.spec.name,
             (Self::Endpoint(a), Self::Endpoint(b)) => a.spec.name == b.spec.name,
-            (Self::Remote(a), Self::Remote(b)) => a.station() == b.station(),
+            (Self::Remote(a), Self::Remote(b)) => a.mac_key() == b.mac_key(),
             _ => false,
         }
     }

@@ -301,7 +301,7 @@ impl Search {
             self.add_smaller_sizes();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
-        trial.rounds_sent = trial.rounds_sent + 1;
+        trial.rounds_sent += 1;
         trial.sent_at = now;
         let needs_probe =
             |size: &u16| trial.largest_answered < *size && *size < trial.smallest_failed;

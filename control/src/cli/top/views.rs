@@ -153,7 +153,8 @@ impl<T> Samples<&T> {
 }
 
 fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
-    let rows = samples.pair_objects(|view| &*view.ports, |port| &*port.name).map(|pair| {
+    let pairs = samples.pair_objects(|view| &*view.ports, |port| &*port.name);
+    let rows = pairs.filter(|pair| !api::show::is_internal(&pair.latest.name)).map(|pair| {
         let port = pair.latest;
         let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
         let cells = vec![
@@ -311,8 +312,8 @@ impl Cell {
         let mut value = number;
         let mut unit = 0;
         while value >= 999.5 && unit + 1 < units.len() {
-            value = value / 1000.0;
-            unit = unit + 1;
+            value /= 1000.0;
+            unit += 1;
         }
         let decimals = usize::from(value < 9.95 && value > 0.0 && (unit > 0 || value < 0.95));
         Self::new(format!("{value:.decimals$}{}", units[unit]), number)

@@ -79,7 +79,7 @@ impl Switch {
 
     /// Why an endpoint's container cannot be confined as its policy asks.
     pub fn confinement_error(&self, endpoint: &str) -> Option<String> {
-        let dns_error = self.plane.names().access().lock().interception_error(endpoint);
+        let dns_error = self.plane.dns_server().access().lock().interception_error(endpoint);
         let dns_error =
             dns_error.map(|error| format!("heddle cannot filter its DNS queries: {error}"));
         let device_error = self.access.swarm_devices.error(endpoint);
@@ -112,7 +112,7 @@ impl Switch {
             self.access.swarm_devices.update(&self.alias_prefix, model, endpoint);
         }
         if prepared.affects_engine && !self.plane.is_gate_closed() {
-            self.plane.names().wait_for_interception();
+            self.plane.dns_server().wait_for_interception();
         }
     }
 
@@ -122,7 +122,7 @@ impl Switch {
             if let Change::EndpointRemoved(endpoint) = change
                 && !next.endpoints.contains_key(&endpoint.spec.name)
             {
-                self.plane.names().access().lock().remove(&endpoint.spec.name);
+                self.plane.dns_server().access().lock().remove(&endpoint.spec.name);
             }
         }
     }
@@ -141,7 +141,7 @@ impl Switch {
 
     /// Call it about once a second.
     pub(crate) fn maintain_access(&mut self) {
-        let mut dns = self.plane.names().access().lock();
+        let mut dns = self.plane.dns_server().access().lock();
         if !std::mem::replace(&mut self.access.has_started, true) {
             dns.complete_start();
         }
@@ -181,7 +181,7 @@ impl Switch {
         let has_cluster_dns = self.access.has_cluster_dns
             && model.access().get(name).is_some_and(|access| access.has_cluster_dns);
         let mut binding = Binding::default();
-        let mut dns = self.plane.names().access().lock();
+        let mut dns = self.plane.dns_server().access().lock();
         prepared.affects_engine |= dns.intercepts_engine(name);
         if is_logged || has_cluster_dns {
             binding.resolved = dns.set(model, endpoint, is_observed, has_cluster_dns);

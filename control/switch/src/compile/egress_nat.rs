@@ -35,7 +35,7 @@ pub fn update_direct_egress(tables: &Tables, model: &Model, paths: &PeerPaths) -
 }
 
 fn direct_egress(model: &Model, paths: &PeerPaths) -> Option<DirectEgress> {
-    let (underlay, hops) = model.underlay.as_ref().zip(paths.beyond())?;
+    let (underlay, hops) = model.underlay.as_ref().zip(paths.external_next_hops())?;
     Some(DirectEgress {
         underlay: underlay.id,
         station: underlay.mac,
@@ -74,7 +74,7 @@ mod tests {
         for (step, (text, has_egress)) in (1..).zip(steps) {
             let config = config::Config::parse(text, "test").unwrap();
             let (mut desired, mut skipped) = model::Desired::new(&config, &[]);
-            desired.lead_out(&config.outside, &mut skipped);
+            desired.add_host_links(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
             let old_revision = switch.tables.served;
             switch.apply_desired(&desired, step);

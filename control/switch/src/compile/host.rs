@@ -33,8 +33,11 @@ pub(super) fn put_host_tables(tables: &mut Tables, model: &Model, paths: &PeerPa
     routes.sort_by_key(|(subnet, _)| subnet.first());
     let entries =
         [true, false].into_iter().filter_map(|is_v4| ingress_entry(model, is_v4)).collect();
-    let link =
-        HostLink { routes: Arc::new(routes), entries, takes_all_replies: paths.are_of_sockets() };
+    let link = HostLink {
+        routes: Arc::new(routes),
+        entries,
+        takes_all_replies: paths.uses_kernel_routing(),
+    };
     if *tables.host != link {
         tables.host = Arc::new(link);
     }

@@ -44,7 +44,7 @@ fn local_vtep(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> 
     let id = underlay.id;
     let address = underlay.address;
     let port = underlay.spec.vxlan_port;
-    let checksum = underlay.udp_checksum && !paths.are_of_sockets();
+    let checksum = underlay.udp_checksum && !paths.uses_kernel_routing();
     Arc::new(tunnels::Underlay { id, address, port, checksum })
 }
 
@@ -97,7 +97,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     let is_encrypted = networks.iter().any(|network| network.sealed);
     let path_mtu = paths.mtu(peer.id);
     let is_tunnel_mode =
-        paths.sealing(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
+        paths.outbound_sas(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
     // Tunnel mode adds a second IP header.
     let tunnel_header_bytes = match underlay.address {
         _ if !is_tunnel_mode || !is_encrypted => 0,
@@ -108,7 +108,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         underlay: local_vtep(underlay, paths),
         networks,
         hops,
-        sealing: paths.sealing(peer.id).cloned(),
+        sealing: paths.outbound_sas(peer.id).cloned(),
         clear_mtu: inner_mtu(underlay, path_mtu, false).filter(|_| is_encrypted),
     };
     let mtu = inner_mtu(underlay, path_mtu, is_encrypted)?.bytes();

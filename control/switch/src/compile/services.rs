@@ -222,10 +222,13 @@ pub(super) fn put_services<'m>(
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
         let others = || siblings.iter().map(|other| &**other);
-        let previous = previous.filter(|previous| previous.is_made_of(&backends, settings, &ports));
-        let compiled = match previous.filter(|previous| previous.has_ring_beside(others())) {
+        let previous =
+            previous.filter(|previous| previous.has_definition(&backends, settings, &ports));
+        let compiled = match previous.filter(|previous| previous.shares_maglev(others())) {
             Some(previous) => Arc::clone(previous),
-            None => Arc::new(Service::beside(others(), backends, settings).for_ports(&ports)),
+            None => {
+                Arc::new(Service::sharing_maglev(others(), backends, settings).for_ports(&ports))
+            }
         };
         siblings.push(Arc::clone(&compiled));
         compiled
@@ -295,7 +298,7 @@ fn needs_on_link_client(
     service: &model::Service,
     port: &ListenerConfig,
 ) -> bool {
-    let local_endpoint = |target| model.resident(service.segment, target)?.endpoint;
+    let local_endpoint = |target| model.address_owner(service.segment, target)?.endpoint;
     let mut endpoints = service.targets().filter_map(local_endpoint);
     port.published.is_some_and(|published| published.is_swarm)
         && (network.spec.internal

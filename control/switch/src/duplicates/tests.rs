@@ -23,14 +23,17 @@ fn event(model: &Model, number: u32, outcome: Outcome) -> DuplicateEvent {
 fn duplicate_mac_messages_name_ports_and_networks() {
     let model = &web_model();
     let (log, mut duplicates) = (DuplicateLog::default(), Duplicates::default());
-    log.note(event(model, 1, Outcome::Misplaced), Tick(5));
-    log.note(DuplicateEvent { belongs: None, ..event(model, 2, Outcome::Misplaced) }, Tick(5));
-    log.note(event(model, 3, Outcome::Damped(Tick(35))), Tick(5));
+    log.record(event(model, 1, Outcome::Misplaced), Tick(5));
+    log.record(DuplicateEvent { belongs: None, ..event(model, 2, Outcome::Misplaced) }, Tick(5));
+    log.record(event(model, 3, Outcome::Damped(Tick(35))), Tick(5));
     let gateway = Some(model.networks["web"].host);
-    log.note(DuplicateEvent { belongs: gateway, ..event(model, 4, Outcome::Misplaced) }, Tick(5));
+    log.record(DuplicateEvent { belongs: gateway, ..event(model, 4, Outcome::Misplaced) }, Tick(5));
     let removed_port = PortId(257);
-    log.note(DuplicateEvent { seen_at: removed_port, ..event(model, 5, Outcome::Moved) }, Tick(5));
-    duplicates.follow([&log].into_iter(), model, Tick(5));
+    log.record(
+        DuplicateEvent { seen_at: removed_port, ..event(model, 5, Outcome::Moved) },
+        Tick(5),
+    );
+    duplicates.read_events([&log].into_iter(), model, Tick(5));
     let expected = [
         "MAC 02:00:00:00:00:01 of endpoint `a` (network `web`) was seen at endpoint `b`: dropped",
         "MAC 02:00:00:00:00:02, which no endpoint of network `web` has, was seen at endpoint `b`: \
@@ -49,16 +52,16 @@ fn events_are_counted_once_across_workers_and_polls() {
     let (model, mut duplicates) = (&web_model(), Duplicates::default());
     let workers = [DuplicateLog::default(), DuplicateLog::default()];
     for round in 0..67 {
-        workers[0].note(event(model, 1, Outcome::Misplaced), Tick(round));
-        workers[1].note(event(model, 1, Outcome::Moved), Tick(round + 1));
-        workers[1].note(event(model, 1, Outcome::Misplaced), Tick(round + 1));
-        duplicates.follow(workers.iter(), model, Tick(round + 1));
-        duplicates.follow(workers.iter(), model, Tick(round + 1));
+        workers[0].record(event(model, 1, Outcome::Misplaced), Tick(round));
+        workers[1].record(event(model, 1, Outcome::Moved), Tick(round + 1));
+        workers[1].record(event(model, 1, Outcome::Misplaced), Tick(round + 1));
+        duplicates.read_events(workers.iter(), model, Tick(round + 1));
+        duplicates.read_events(workers.iter(), model, Tick(round + 1));
     }
     let row = duplicates.rows().next().unwrap();
     assert_eq!((row.count, row.last), (3 * 67, Tick(67)));
     assert_eq!(duplicates.warnings.logged_count, 1, "a new minute has a new warning");
-    duplicates.follow(workers.iter(), model, Tick(68 + ROW_TTL_SECS));
+    duplicates.read_events(workers.iter(), model, Tick(68 + ROW_TTL_SECS));
     assert_eq!(duplicates.rows().count(), 0, "the row has expired");
 }
 
@@ -70,9 +73,10 @@ fn flood_of_duplicate_macs_yields_a_bounded_number_of_entries_and_warnings() {
     for second in 0..59 {
         // Advance four seconds per round, because a worker's log slot can be reused only after three.
         let now = Tick(1000 + 4 * second);
-        (0..1000).for_each(|n| log.note(event(model, second * 1000 + n, Outcome::Misplaced), now));
+        (0..1000)
+            .for_each(|n| log.record(event(model, second * 1000 + n, Outcome::Misplaced), now));
         let old_count = duplicates.warnings.logged_count;
-        duplicates.follow([&log].into_iter(), model, now);
+        duplicates.read_events([&log].into_iter(), model, now);
         warning_count += duplicates.warnings.logged_count.saturating_sub(old_count);
         assert!(duplicates.rows().count() <= MAX_ROWS);
         assert!(duplicates.warnings.last_warned.len() <= 2 * MAX_WARNINGS as usize);

@@ -33,7 +33,7 @@ pub(super) fn from_model(
             network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
         };
         let mut networks = model.networks.values().map(|network| &network.spec);
-        let has_egress = model.leads_out()
+        let has_egress = model.has_egress()
             && networks.any(|network| Outside::serves(network) && has_gateway(network));
         let dnat_ips =
             forwards.iter().flat_map(|forward| forward.publication.targets.iter().copied());

@@ -42,7 +42,7 @@ impl HostNetwork {
 
     /// Replaces the targets that the proxy's own connections cannot reach by their placeholders on the shared link.
     pub(super) fn for_proxy(&self, model: &Model, mut forwards: Vec<Forward>) -> Vec<Forward> {
-        let routed = self.host.choice().routed.iter();
+        let routed = self.host.route_choice().routed.iter();
         let subnets: Vec<_> =
             routed.filter(|(prefix, name)| self.is_policy_routed(model, name, **prefix)).collect();
         for Forward { publication, sockets, .. } in &mut forwards {

@@ -29,7 +29,7 @@ impl Macvlans {
                 .uplinks
                 .get(parent)
                 .and_then(|uplink| ports.port(uplink.id))
-                .is_some_and(Port::is_raw)
+                .is_some_and(Port::uses_af_xdp)
         };
         let xdp_parents = desired.extract_if(.., uses_xdp).map(|(parent, _)| parent);
         let old_warned = std::mem::replace(&mut self.warned_parents, xdp_parents.collect());

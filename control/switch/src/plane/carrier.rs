@@ -22,7 +22,7 @@ pub(super) fn raise_carriers(resources: &PortResources, ports: &[&Port]) {
             (PortSpec::Engine(_), Device::Driven { adopted: false, .. })
         )
     };
-    for port in ports.iter().filter(|port| port.served().is_some() && !is_down(port)) {
+    for port in ports.iter().filter(|port| port.open_generation().is_some() && !is_down(port)) {
         port.spec.in_container(port.name(), &device::wait_until_running);
     }
     for port in ports {

@@ -277,7 +277,7 @@ impl Connections {
 
     /// Resets the connections of services that `next` removes. Call it before `next` is published, so that workers can still answer them.
     fn reset_removed_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
-        if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
+        if datapath.is_taking_over || !datapath.tables.loses_services_in(next) {
             return;
         }
         let aborted = self.abort_before_publish(datapath, next, scope);

@@ -147,7 +147,7 @@ impl ConntrackTables {
                 Ok(lines) => {
                     self.time_origin =
                         Duration::from_nanos(lines.notes().0[TIME_ORIGIN_WORD].load(Relaxed));
-                    table.old_table = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
+                    table.old_table = Some(Source::Pinned(conntrack::Table::adopt(lines)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot open the previous conntrack table: its connections are lost")
@@ -377,14 +377,12 @@ impl Table {
         let file = file.ok_or(MISSING_FD_ERROR)?;
         match SharedLines::map(file.try_clone()?, LAYOUT) {
             Ok(lines) if lines.is_persistent() => {
-                self.current = Arc::new(conntrack::Table::taken_over(lines));
+                self.current = Arc::new(conntrack::Table::adopt(lines));
                 self.current.rebuild_abort_filter();
                 self.stage = Stage::Final;
                 self.is_inherited = true;
             }
-            Ok(lines) => {
-                self.old_table = Some(Source::Inherited(conntrack::Table::taken_over(lines)))
-            }
+            Ok(lines) => self.old_table = Some(Source::Inherited(conntrack::Table::adopt(lines))),
             Err(SharedError::Layout { found: LAYOUT_V2, .. }) => {
                 self.old_table = Some(Source::Layout2(SharedLines::map(file, LAYOUT_V2)?));
             }

@@ -25,7 +25,7 @@ pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Tabl
     }
     let needs_move = |connection: &Connection| is_direct(tables, addresses, connection);
     let connections =
-        table.iter(now).filter(|(entry, phase)| needs_move(entry) && !phase.is_over());
+        table.iter(now).filter(|(entry, phase)| needs_move(entry) && !phase.is_closed());
     let connections: Vec<_> = connections.map(|(entry, _)| entry).collect();
     // Remove the entries without aborting them, so that neither end of a connection is reset.
     table.retain(now, |entry| !needs_move(entry));
@@ -75,13 +75,14 @@ fn source_for_kernel(
     let address = addresses.iter().find(|address| address.is_ipv4() == local.address.is_v4())?;
     let service = Socket { address: (*address).into(), port: 0 };
     let snat_entry = Connection { service, ..*connection };
-    let Inserted::New(snat_entry) = table.insert_outward(&snat_entry, SnatAddress::Own, now) else {
+    let Inserted::New(snat_entry) = table.insert_outbound(&snat_entry, SnatAddress::Own, now)
+    else {
         return None;
     };
     let lookup = SnatLookup { segment, protocol, own: local, remote };
     // Replay a reply and a further packet, so that the new entry is in the established state.
     for event in [Event::Answered, Event::Spoken] {
-        table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
+        table.find_outbound(&lookup, SnatAddress::Own, now)?.update(event, now);
     }
     Some(snat_entry.service)
 }

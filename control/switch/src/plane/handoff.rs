@@ -131,7 +131,7 @@ pub enum PlaneHandoffError {
 impl Plane {
     /// Duplicates the descriptors and state that another process needs to take over the ports.
     /// An error leaves the data plane unchanged.
-    pub fn bequeath(
+    pub fn export_handoff(
         &self,
         ports: &Ports,
         cores: &[Option<usize>],
@@ -144,7 +144,7 @@ impl Plane {
         let flows = add_copy(files, self.flows().file())?;
         let mut queues: BTreeMap<PortId, Vec<Queue<FdIndex>>> = BTreeMap::new();
         for worker in self.workers() {
-            for handoff in worker.ask(|worker| worker.engine().bequests())?? {
+            for handoff in worker.ask(|worker| worker.engine().export_queues())?? {
                 let QueueHandoff { port, files: copies, parameters } = handoff;
                 let fd_indices = copies.into_iter().map(|copy| files.add(copy)).collect();
                 queues.entry(port).or_default().push(Queue { files: fd_indices, parameters });
@@ -182,7 +182,7 @@ impl PortHandoff {
         let queue_key = port.spec.queue_key()?;
         let spec = format!("{:?}", port.spec);
         let (queues, xdp_queues) =
-            if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
+            if port.uses_af_xdp() { (Vec::new(), queues) } else { (queues, Vec::new()) };
         let refusals = port.backend().map(IoBackend::fallback_reasons).unwrap_or_default();
         let name = port.name().to_owned();
         Some(Self { name, queue_key, spec, backend, link, has_esp, queues, xdp_queues, refusals })

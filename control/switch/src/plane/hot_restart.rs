@@ -12,12 +12,12 @@ use super::{Plane, Ports};
 
 impl Plane {
     /// Whether this is the new process of a hot restart, and the old one is still running.
-    pub fn is_heir(&self) -> bool {
+    pub fn is_taking_over(&self) -> bool {
         self.inherited.is_some()
     }
 
     /// One warning for each table or port that the hot restart does not take over.
-    pub fn anew(&self) -> Vec<String> {
+    pub fn reset_warnings(&self) -> Vec<String> {
         self.inherited.iter().flat_map(InheritedState::warnings).collect()
     }
 
@@ -28,7 +28,7 @@ impl Plane {
 
     /// Pauses the workers, the host stack and DNS after draining their pending packets, and releases
     /// packet memory for another process.
-    pub fn rest(&self) -> Result<(), WorkerError> {
+    pub fn pause(&self) -> Result<(), WorkerError> {
         let ledger = &self.resources.ledger;
         self.workers.drain()?;
         // Pause DNS and the host stack between two drains of the workers, because they may still reply to the last packets.
@@ -66,12 +66,12 @@ impl Plane {
 
     /// Like [`Plane::resume`]. A new process also tracks the connections that the old one has offloaded on `ports`.
     pub fn resume_with_ports(&self, ports: &Ports) -> Result<(), WorkerError> {
-        let reclaim = if self.is_heir() { Reclaim::Free } else { Reclaim::All };
+        let reclaim = if self.is_taking_over() { Reclaim::Free } else { Reclaim::All };
         self.conntrack.tables.import_inherited(self.now().tick());
-        if self.is_heir() {
+        if self.is_taking_over() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }
-        if self.is_heir() && self.conntrack.tables.has_layout_2_source() {
+        if self.is_taking_over() && self.conntrack.tables.has_layout_2_source() {
             self.track_inherited_flows(ports);
         }
         let ledger = &self.resources.ledger;

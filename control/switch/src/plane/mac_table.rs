@@ -88,7 +88,8 @@ impl MacTable {
         let ageing_times = snapshot.segments.iter().map(|segment| segment.ageing);
         let mut seconds_left = ageing_times.filter(|ageing| *ageing > 0).min().unwrap_or(0);
         let should_keep = |row: &fdb::Row| {
-            let is_kept = snapshot.remembers(row, now) && !ports_to_flush.contains(&row.entry.port);
+            let is_kept = snapshot.is_learned_mac_valid(row, now)
+                && !ports_to_flush.contains(&row.entry.port);
             if let Some(segment) = snapshot.segment(row.key.segment()).filter(|_| is_kept) {
                 seconds_left = seconds_left.min(segment.ageing - row.seen.age(now));
             }

@@ -18,7 +18,7 @@ pub(super) struct MirrorTarget {
 
 impl Ports {
     /// Updates the mirror target of every port from the model.
-    pub fn aim(&mut self, plane: &Plane, model: &Model) -> Result<(), WorkerError> {
+    pub fn update_mirrors(&mut self, plane: &Plane, model: &Model) -> Result<(), WorkerError> {
         self.ports.values_mut().try_for_each(|port| {
             let target = match &port.owner {
                 Owner::Endpoint(endpoint) => mirror_target(endpoint, model),

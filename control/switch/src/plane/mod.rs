@@ -143,17 +143,17 @@ impl Plane {
     }
 
     /// The DNS server.
-    pub fn names(&self) -> &DnsServer {
+    pub fn dns_server(&self) -> &DnsServer {
         &self.dns
     }
 
     /// The resources that socket-backed ports share.
-    pub fn backstage(&self) -> &PortResources {
+    pub fn port_resources(&self) -> &PortResources {
         &self.resources
     }
 
     /// Mutable access to the resources that socket-backed ports share, for cleaning them up.
-    pub fn backstage_mut(&mut self) -> &mut PortResources {
+    pub fn port_resources_mut(&mut self) -> &mut PortResources {
         &mut self.resources
     }
 
@@ -253,19 +253,19 @@ impl Plane {
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
         let now = self.now().tick();
-        let is_taking_over = self.is_heir();
+        let is_taking_over = self.is_taking_over();
         self.mac_table.sweep(&mut self.tables, now, is_taking_over)
     }
 
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.
     /// With `transit_has_changed`, it also repairs the transit veth.
-    pub fn follow_ports(
+    pub fn update_offload_ports(
         &mut self,
         ports: &mut Ports,
         transit_has_changed: bool,
     ) -> Result<(), PlaneError> {
         // During a hot restart, the old process still maintains the offloaded flows.
-        if self.is_heir() { Ok(()) } else { self.update_offload(ports, transit_has_changed) }
+        if self.is_taking_over() { Ok(()) } else { self.update_offload(ports, transit_has_changed) }
     }
 
     pub(crate) fn update_offload(

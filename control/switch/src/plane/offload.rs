@@ -194,9 +194,10 @@ impl Plane {
         }
         programs.has_tunnels.set(true);
         let underlay = ports.ports.values_mut().find(|port| port::can_have_vxlan_device(port));
-        if let Some(port) = underlay.filter(|_| !self.is_heir() && programs.load().is_some()) {
+        if let Some(port) = underlay.filter(|_| !self.is_taking_over() && programs.load().is_some())
+        {
             port.rebind(self, "a VXLAN device takes its port, for flow offload")?;
-            if port.served().is_none() {
+            if port.open_generation().is_none() {
                 port.retry(self)?;
             }
         }
@@ -205,7 +206,7 @@ impl Plane {
 }
 
 /// Attaches the tc program to heddle's end of a new veth while that end is still down: a device drops outgoing packets
-/// while the kernel adds a qdisc. [`Plane::follow_ports`] repeats this, and reports a failure.
+/// while the kernel adds a qdisc. [`Plane::update_offload_ports`] repeats this, and reports a failure.
 pub(super) fn prepare_veth(resources: &PortResources, near: &Link) {
     if let Some(programs) = resources.offload().loaded() {
         let _ = attach_to_veth(resources, programs, near);

@@ -40,7 +40,7 @@ impl OffloadPrograms {
     }
 
     /// The reason why flow offload is unavailable for all ports; `None` if it is available.
-    pub fn obstacle(&self) -> Option<&str> {
+    pub fn unavailable_reason(&self) -> Option<&str> {
         match self.setting {
             Offload::Off => Some("`host.offload` is \"off\""),
             Offload::Auto => self.loaded.get()?.as_ref().err().map(String::as_str),

@@ -43,6 +43,7 @@ pub struct Port {
     /// The state of the port's device.
     pub device: Device,
     /// Set if the device's MTU is too small for its networks.
+    #[doc(alias = "mtu_problem")]
     pub narrow: Option<MtuMismatch>,
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
@@ -102,6 +103,7 @@ pub enum Device {
         adopted: bool,
     },
     /// A kernel device with AF_XDP, packet or UDP sockets.
+    #[doc(alias = "Socket")]
     Driven {
         /// heddle's end of a veth, or an existing device.
         link: Link,
@@ -171,7 +173,7 @@ impl Port {
     }
 
     /// The number of times that the port has been opened; `None` while it is closed. A new value may mean a new container.
-    pub fn served(&self) -> Option<u32> {
+    pub fn open_generation(&self) -> Option<u32> {
         (!matches!(self.device, Device::Waiting { .. })).then_some(self.open_count)
     }
 
@@ -204,13 +206,13 @@ impl Port {
     }
 
     /// Whether the port uses AF_XDP, so that heddle must resolve next hops, write Ethernet headers and complete checksums itself.
-    pub fn is_raw(&self) -> bool {
+    pub fn uses_af_xdp(&self) -> bool {
         self.backend().is_some_and(IoBackend::is_xdp)
     }
 
     /// Whether the underlay has a pending switch between UDP sockets and AF_XDP, after a change of published ports or routes. False once
     /// the switch has failed.
-    pub fn is_behind(&self) -> bool {
+    pub fn has_pending_io_change(&self) -> bool {
         underlay::needs_other_backend(self)
     }
 

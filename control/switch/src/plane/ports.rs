@@ -42,7 +42,7 @@ impl Ports {
     }
 
     /// Adds an endpoint's port: opens its device and gives every worker a queue. The carrier stays
-    /// off until [`Ports::raise`]. If the container does not exist yet, the port waits for it.
+    /// off until [`Ports::raise_carriers`]. If the container does not exist yet, the port waits for it.
     /// A device error is not returned, but recorded in the port.
     pub fn attach(
         &mut self,
@@ -88,7 +88,7 @@ impl Ports {
     /// Adds an uplink's port: opens the parent device and gives every worker a queue. If the device
     /// does not exist yet, the port waits for it.
     /// A device error is not returned, but recorded in the port.
-    pub fn plug(
+    pub fn add_uplink(
         &mut self,
         plane: &Plane,
         uplink: &Arc<Uplink>,
@@ -99,7 +99,7 @@ impl Ports {
 
     /// Adds the underlay's port. If the device does not exist yet, the port waits for it.
     /// A device error is not returned, but recorded in the port.
-    pub fn lay(
+    pub fn add_underlay(
         &mut self,
         plane: &Plane,
         underlay: &Arc<Underlay>,
@@ -111,7 +111,7 @@ impl Ports {
 
     /// Updates the underlay's port. It is reopened only if its device, address, UDP port or I/O
     /// mode changes.
-    pub fn relay(
+    pub fn update_underlay(
         &mut self,
         plane: &Plane,
         underlay: &Arc<Underlay>,
@@ -143,7 +143,7 @@ impl Ports {
     }
 
     /// Updates an uplink's port. It is reopened only if its I/O backend must change.
-    pub fn replug(
+    pub fn update_uplink(
         &mut self,
         plane: &Plane,
         uplink: &Arc<Uplink>,
@@ -158,7 +158,7 @@ impl Ports {
     }
 
     /// Raises the carrier of these endpoints' devices.
-    pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
+    pub fn raise_carriers(&self, plane: &Plane, ports: &[PortId]) {
         // A device whose queues come from the descriptor store has kept its carrier, and its neighbour requests have waited.
         let ports = ports.iter().filter_map(|port| self.ports.get(port));
         let ports: Vec<_> = ports.filter(|port| !port.is_stored()).collect();
@@ -168,7 +168,7 @@ impl Ports {
     /// Adds the queues that were opened or changed since the last call to systemd's descriptor store.
     pub(crate) fn store_queues(&mut self, plane: &Plane) {
         // Until a hot restart is complete, a device may still have the old process's configuration.
-        if !plane.is_heir() && plane.resources.store.is_persistent() {
+        if !plane.is_taking_over() && plane.resources.store.is_persistent() {
             for port in self.ports.values_mut() {
                 port.store_queues(plane);
             }
@@ -231,7 +231,7 @@ impl Ports {
     }
 
     /// Completes a hot restart after the old process has exited.
-    pub fn settle_in(&mut self, plane: &mut Plane) -> Result<(), WorkerError> {
+    pub fn complete_hot_restart(&mut self, plane: &mut Plane) -> Result<(), WorkerError> {
         let Some(inherited) = plane.finish_takeover()? else { return Ok(()) };
         self.reservations.finish_takeover();
         self.ports.values_mut().try_for_each(|port| port.finish_takeover(plane, &inherited))
@@ -246,26 +246,26 @@ impl Ports {
 
     /// Switches the underlay between UDP sockets and AF_XDP as published ports require. The tables
     /// must already have the next hops. Returns whether a switch was due.
-    pub fn take_in_published(
+    pub fn update_underlay_io(
         &mut self,
         plane: &Plane,
         underlay: PortId,
     ) -> Result<bool, WorkerError> {
-        let port = self.ports.get_mut(&underlay).filter(|port| port.is_behind());
+        let port = self.ports.get_mut(&underlay).filter(|port| port.has_pending_io_change());
         let underlay = port.and_then(|port| UnderlayPort::of(port, plane));
         underlay.map_or(Ok(false), |mut underlay| underlay.update_sockets().map(|()| true))
     }
 
     /// Reconciles all ports with containers and devices that have appeared, disappeared or been
     /// replaced. Returns whether the host's namespace had link events.
-    pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
+    pub fn reconcile_devices(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
         let (events, opened) = self.reconcile(plane)?;
-        self.raise(plane, &opened);
+        self.raise_carriers(plane, &opened);
         self.store_queues(plane);
         Ok(!events.is_empty())
     }
 
-    /// Like [`Ports::look_after`], but returns the link events and the ports that it has opened. The caller raises their carriers and
+    /// Like [`Ports::reconcile_devices`], but returns the link events and the ports that it has opened. The caller raises their carriers and
     /// stores their queues.
     pub(crate) fn reconcile(
         &mut self,
@@ -278,7 +278,7 @@ impl Ports {
             port.reconcile(plane, &events)?;
             if port.is_due(&events) {
                 port.reopen(plane)?;
-                opened.extend(port.served().map(|_| port.id()));
+                opened.extend(port.open_generation().map(|_| port.id()));
             }
         }
         Ok((events.host_netns, opened))

@@ -41,7 +41,7 @@ impl ReplyRoutes {
                 {
                     let backends = service.targets();
                     backends
-                        .filter_map(|target| model.resident(service.segment, target)?.endpoint)
+                        .filter_map(|target| model.address_owner(service.segment, target)?.endpoint)
                         .for_each(|endpoint| self.request(endpoint));
                 }
                 Change::EndpointAdded(endpoint) | Change::EndpointChanged { new: endpoint, .. }

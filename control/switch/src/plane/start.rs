@@ -134,8 +134,8 @@ impl Plane {
             started_at,
             inherited: inherited_state,
         };
-        if plane.is_heir() {
-            plane.rest()?;
+        if plane.is_taking_over() {
+            plane.pause()?;
         }
         Ok(plane)
     }

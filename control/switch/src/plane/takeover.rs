@@ -183,5 +183,5 @@ impl InheritedState {
 fn take_fdb(indices: [FdIndex; 2], files: &mut FdList) -> Result<fdb::Table, Box<dyn Error>> {
     let [addresses, counts] = indices.map(|index| files.take(index).ok_or(MISSING_FD_ERROR));
     let addresses = SharedLines::map(addresses?, fdb::LAYOUT)?;
-    Ok(fdb::Table::taken_over(addresses, SharedLines::map(counts?, fdb::COUNTS)?)?)
+    Ok(fdb::Table::adopt(addresses, SharedLines::map(counts?, fdb::COUNTS)?)?)
 }

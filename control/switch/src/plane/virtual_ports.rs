@@ -33,7 +33,7 @@ pub(super) fn share_counters(
 
 impl Plane {
     /// Attaches the host stack to a network. Call it before the tables refer to its port.
-    pub fn join(&mut self, network: &Network) -> Result<(), WorkerError> {
+    pub fn attach_host_stack(&mut self, network: &Network) -> Result<(), WorkerError> {
         let port_counters = self.workers.new_counters();
         for (worker, counters) in self.workers().iter().zip(&port_counters) {
             worker.attach(network.host, Placement::Host, Arc::clone(counters))?;
@@ -44,34 +44,34 @@ impl Plane {
     }
 
     /// Updates the host stack's configuration for a network.
-    pub fn rejoin(&mut self, network: &Network) {
+    pub fn update_host_stack(&mut self, network: &Network) {
         self.host_stack.join(network.host, GatewayConfig::of(network));
     }
 
     /// Detaches the host stack from a network. The tables must no longer refer to its port.
-    pub fn leave(&mut self, network: &Network) -> Result<(), WorkerError> {
+    pub fn detach_host_stack(&mut self, network: &Network) -> Result<(), WorkerError> {
         self.host_stack.leave(network.host);
         self.gateways.remove(&network.host);
         self.workers.detach(network.host)
     }
 
     /// The next IGMP or MLD message that the host stack has received.
-    pub fn hear(&mut self) -> Option<MembershipEvent> {
+    pub fn next_multicast_message(&mut self) -> Option<MembershipEvent> {
         self.host_stack.hear()
     }
 
-    /// A signal that is notified when an IGMP or MLD message is waiting for [`Plane::hear`].
-    pub fn news(&self) -> Arc<Notify> {
+    /// A signal that is notified when an IGMP or MLD message is waiting for [`Plane::next_multicast_message`].
+    pub fn multicast_signal(&self) -> Arc<Notify> {
         self.host_stack.news()
     }
 
     /// The reachability probes and replies received from other hosts since the last call.
-    pub fn greeted(&mut self) -> Vec<ProbeEvent> {
+    pub fn take_reachability_probes(&mut self) -> Vec<ProbeEvent> {
         self.host_stack.greeted()
     }
 
-    /// Notified when reachability probes from other hosts are waiting in [`Plane::greeted`].
-    pub fn greetings(&self) -> Arc<Notify> {
+    /// Notified when reachability probes from other hosts are waiting in [`Plane::take_reachability_probes`].
+    pub fn reachability_signal(&self) -> Arc<Notify> {
         self.host_stack.greetings()
     }
 
@@ -86,12 +86,12 @@ impl Plane {
     }
 
     /// Sends frames from the host stack's ports.
-    pub fn say(&self, frames: Vec<Outgoing>) {
+    pub fn send_from_host_stack(&self, frames: Vec<Outgoing>) {
         self.host_stack.send(frames);
     }
 
     /// Sets a service's health checks in the network whose host stack port is `host`.
-    pub fn watch(&self, host: PortId, watch: HealthWatch) {
+    pub fn set_health_checks(&self, host: PortId, watch: HealthWatch) {
         self.host_stack.watch(host, watch);
     }
 
@@ -110,7 +110,7 @@ impl Plane {
 
     /// Attaches a peer's tunnel port, which transmits through the underlay. Call it before the
     /// tables refer to the port. Existing counters are kept.
-    pub fn tunnel(&mut self, peer: PortId, underlay: PortId) -> Result<(), WorkerError> {
+    pub fn attach_tunnel(&mut self, peer: PortId, underlay: PortId) -> Result<(), WorkerError> {
         let counters = self.tunnels.entry(peer).or_insert_with(|| self.workers.new_counters());
         for (worker, counters) in self.workers.handles.iter().zip(counters) {
             worker.detach(peer)?;
@@ -120,7 +120,7 @@ impl Plane {
     }
 
     /// Detaches a peer's tunnel port. The tables must no longer refer to it.
-    pub fn fill_in(&mut self, peer: PortId) -> Result<(), WorkerError> {
+    pub fn detach_tunnel(&mut self, peer: PortId) -> Result<(), WorkerError> {
         self.tunnels.remove(&peer);
         self.workers.detach(peer)
     }

@@ -162,8 +162,9 @@ impl Drop for Workers {
     /// Stops the workers, and closes their queues on several threads. The last close of a packet socket waits for an RCU grace period, and
     /// concurrent waits share one.
     fn drop(&mut self) {
-        let duplicate_queues =
-            |worker: &Handle<Switch>| worker.ask(|worker| worker.engine().bequests()).ok()?.ok();
+        let duplicate_queues = |worker: &Handle<Switch>| {
+            worker.ask(|worker| worker.engine().export_queues()).ok()?.ok()
+        };
         let queues = self.handles.iter().filter_map(duplicate_queues).flatten();
         let mut files: Vec<OwnedFd> = queues.flat_map(|queue| queue.files).collect();
         self.handles.clear();

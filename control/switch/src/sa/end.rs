@@ -28,16 +28,16 @@ impl SaEnd {
 
     /// Exports the SA's sequence state and stops encrypting with it, so that exactly one other process can continue with its key. No worker
     /// may be using the SA.
-    pub fn give_away(&self) -> Vec<u64> {
+    pub fn export_and_disable(&self) -> Vec<u64> {
         match self {
             Self::Inbound(end) => end.progress(),
-            Self::Outbound(end) => end.give_away().to_vec(),
+            Self::Outbound(end) => end.export_and_disable().to_vec(),
         }
     }
 
     /// Resumes after an aborted hot restart. It skips the sequence numbers that the new process may
     /// have used, since none may repeat.
-    pub fn take_back(&self, progress: &[u64]) {
+    pub fn resume(&self, progress: &[u64]) {
         if let (Self::Outbound(end), &[packets, bytes]) = (self, progress) {
             end.take_over([packets.saturating_add(SEQUENCE_GAP), bytes]);
         }

@@ -29,7 +29,7 @@ impl StaticSas {
     ///
     /// New SAs start with the IV from `first_iv`: see [`vector_at`].
     #[must_use]
-    pub fn follow(
+    pub fn reconfigured(
         &self,
         configured: &[&StaticSa],
         peer: PortId,
@@ -90,7 +90,7 @@ impl StaticSas {
     }
 
     /// Whether these SAs were built from exactly this configuration.
-    pub fn are_of(&self, configured: &[&StaticSa]) -> bool {
+    pub fn match_config(&self, configured: &[&StaticSa]) -> bool {
         let inbound = self.inbound.iter().map(|(sa, _)| sa);
         let installed_sas: Vec<_> = inbound.chain(self.outbound.iter().map(|(sa, _)| sa)).collect();
         installed_sas.len() == configured.len()
@@ -154,8 +154,8 @@ mod tests {
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));
         let reload = |previous: &StaticSas, configured: &[&StaticSa]| {
-            let new_sas = previous.follow(configured, PortId(1), |_| 0);
-            assert!(new_sas.are_of(configured) && new_sas.sealing.is_some());
+            let new_sas = previous.reconfigured(configured, PortId(1), |_| 0);
+            assert!(new_sas.match_config(configured) && new_sas.sealing.is_some());
             new_sas
         };
         let spis_of = |sas: &StaticSas| {

@@ -29,7 +29,7 @@ impl NegotiatedSas {
     }
 
     /// A set with one outbound SA, for dry runs.
-    pub fn rehearsed(peer: PeerId, end: Outbound) -> Self {
+    pub fn for_dry_run(peer: PeerId, end: Outbound) -> Self {
         Self { sealing: Some(Arc::new(OutboundSet::new([end]))), ..Self::new(peer) }
     }
 
@@ -39,7 +39,7 @@ impl NegotiatedSas {
     }
 
     /// Executes the commands of key exchange, in order.
-    pub fn obey(&mut self, commands: &[Command]) {
+    pub fn apply_commands(&mut self, commands: &[Command]) {
         for command in commands {
             match command {
                 Command::InstallInbound(sa) => {

@@ -80,8 +80,8 @@ impl ReceiveBuffers {
             let message_count = self.read_messages(socket, big_buffer, &mut received)?;
             let mut deliver = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
-                    packets = packets + 1;
-                    bytes = bytes + packet.len();
+                    packets += 1;
+                    bytes += packet.len();
                     if packets <= limit {
                         batch.push(packet)
                     } else {

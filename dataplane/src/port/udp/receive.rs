@@ -253,7 +253,7 @@ impl ReceiveBuffers {
             target.copy_from_slice(&slot.data()[..target.len()]);
         }
         self.request_limit = self.request_limit.min(BATCH_BYTES / message.len);
-        self.split_count = self.split_count + 1;
+        self.split_count += 1;
         self.delivered_whole_batch = true;
         Some(batch)
     }
@@ -270,7 +270,7 @@ impl ReceiveBuffers {
             let (target, remaining) = rest.split_at_mut(len);
             target.copy_from_slice(&chunk[..len]);
             rest = remaining;
-            offset = offset + len;
+            offset += len;
         }
         Ok(packet)
     }

@@ -23,7 +23,7 @@ impl Table {
         let lookup = affinity_key(&lookup, service);
         if let Some(entry) = self.find(&lookup, now) {
             if entry.connection.backend == backend {
-                return entry.note(Event::Spoken, now);
+                return entry.update(Event::Spoken, now);
             }
             entry.end();
         }

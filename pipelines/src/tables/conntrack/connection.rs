@@ -23,6 +23,7 @@ pub struct Connection {
     /// The address and port of the end that accepted the connection, after DNAT.
     pub backend: Socket,
     /// The backend's MAC address.
+    #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The timeout once it is established.
     pub idle: IdleTimeout,
@@ -47,6 +48,7 @@ pub struct Lookup {
     /// The client's address and port.
     pub client: Socket,
     /// The packet's direction, with the server's address and port.
+    #[doc(alias = "direction")]
     pub way: Target,
 }
 

@@ -103,7 +103,7 @@ impl Table {
                 let connection = entry.connection;
                 let old = entry.state;
                 // A direct connection continues without its entry.
-                let needs_abort = !old.phase().is_over() && !connection.is_direct();
+                let needs_abort = !old.phase().is_closed() && !connection.is_direct();
                 let new = if needs_abort { old.to_aborted(now) } else { old.to_vacant() };
                 self.aborted_backends.record(&connection, new);
                 if self.compare_swap(slot, old, new) {
@@ -126,7 +126,7 @@ impl Table {
 
     /// Restarts, at `now`, the timeouts of the entries that were alive at `since` and that `is_used` accepts, also if they have expired.
     pub(crate) fn refresh(&self, since: Tick, now: Tick, is_used: impl Fn(&Connection) -> bool) {
-        for (slot, state) in self.slots().filter(|(_, state)| !state.phase().is_over()) {
+        for (slot, state) in self.slots().filter(|(_, state)| !state.phase().is_closed()) {
             if let Some(entry) = self.live_entry(slot, state, since, &is_used) {
                 // If a packet has changed the state meanwhile, it has refreshed the entry too.
                 self.compare_swap(slot, entry.state, entry.state.refreshed(&entry.connection, now));

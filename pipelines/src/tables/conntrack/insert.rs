@@ -60,7 +60,7 @@ impl Table {
         let Inserted::New(_) = self.insert(connection, now) else { return };
         for event in [super::Event::Answered, super::Event::Spoken] {
             if let Some(entry) = self.find(&connection.request(), now) {
-                entry.note(event, now);
+                entry.update(event, now);
             }
         }
     }
@@ -89,7 +89,7 @@ impl Table {
                     let is_older = |(_, other): &(_, Found<'_>)| {
                         holder.state.seconds_left(now) < other.state.seconds_left(now)
                     };
-                    if holder.phase().is_over() && oldest_closed.as_ref().is_none_or(is_older) {
+                    if holder.phase().is_closed() && oldest_closed.as_ref().is_none_or(is_older) {
                         oldest_closed = Some((variant, holder));
                     }
                 }

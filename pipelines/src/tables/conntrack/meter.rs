@@ -50,7 +50,7 @@ impl Table {
             return false;
         }
         let state = self.state(slot);
-        state.is_alive(now) && !state.phase().is_over()
+        state.is_alive(now) && !state.phase().is_closed()
     }
 
     #[inline(always)]

@@ -121,7 +121,7 @@ pub struct Found<'t> {
 impl Found<'_> {
     /// Updates the connection's phase and expiry for a packet. Most packets cause no store.
     #[inline(always)]
-    pub fn note(&self, event: Event, now: Tick) {
+    pub fn update(&self, event: Event, now: Tick) {
         if !self.state.is_unchanged_by(event, &self.connection, now) {
             self.update_state(event, now);
         }
@@ -133,7 +133,7 @@ impl Found<'_> {
         loop {
             let new_state = state.after_event(event, &self.connection, now);
             // A replay of offloaded packets must not reopen a reset connection: RSTs are never offloaded, so those packets preceded it.
-            if state.phase().is_over() && probe::is_probing() {
+            if state.phase().is_closed() && probe::is_probing() {
                 return probe::record_closed();
             }
             if probe::is_inspecting() {
@@ -155,7 +155,7 @@ impl Found<'_> {
 
     /// Changes the entry's MAC address.
     #[inline(always)]
-    pub fn move_to(&self, mac: MacAddr) {
+    pub fn set_mac(&self, mac: MacAddr) {
         if mac != self.connection.station {
             self.store_mac(mac);
         }
@@ -204,13 +204,13 @@ impl Table {
     /// ports that share a bucket.
     pub fn new(lines: SharedLines, seed: u64) -> Self {
         lines.notes().0[notes::SEED].store(seed, Ordering::Relaxed);
-        let table = Self::taken_over(lines);
+        let table = Self::adopt(lines);
         table.tracked_addresses.mark_ports_complete();
         table
     }
 
     /// Adopts an existing table in shared memory. Only one process at a time may add connections, since the locks may be process-local.
-    pub fn taken_over(lines: SharedLines) -> Self {
+    pub fn adopt(lines: SharedLines) -> Self {
         let header_word = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
         let trailer_lines =
             usize::try_from(header_word(notes::TRAILER_LINES)).unwrap_or(usize::MAX);

@@ -92,7 +92,7 @@ impl SnatLookup {
 impl Table {
     /// The connection that an endpoint's packet belongs to.
     #[inline]
-    pub fn outward(
+    pub fn find_outbound(
         &self,
         packet: &SnatLookup,
         snat_address: SnatAddress,
@@ -106,7 +106,7 @@ impl Table {
 
     /// The connection of an external host's packet for the SNAT socket `translated`.
     #[inline]
-    pub fn inward(
+    pub fn find_inbound(
         &self,
         protocol: u8,
         remote: Socket,
@@ -142,7 +142,7 @@ impl Table {
 
     /// Adds an SNAT connection whose `service` has the SNAT address. Chooses a port that no other connection to the
     /// same remote address and port uses.
-    pub fn insert_outward(
+    pub fn insert_outbound(
         &self,
         connection: &Connection,
         snat_address: SnatAddress,
@@ -151,7 +151,7 @@ impl Table {
         self.insert_with_port_mask(connection, snat_address, u16::MAX, now)
     }
 
-    /// Like [`Table::insert_outward`], but chooses a port below the ephemeral range, for an address that the host's kernel also uses. A
+    /// Like [`Table::insert_outbound`], but chooses a port below the ephemeral range, for an address that the host's kernel also uses. A
     /// given client port maps to the same port each time, if that is free.
     pub(crate) fn insert_below_ephemeral(&self, connection: &Connection, now: Tick) -> Inserted {
         self.insert_with_port_mask(connection, SnatAddress::Own, FIRST_EPHEMERAL_PORT - 1, now)

@@ -21,17 +21,22 @@ pub enum Phase {
     /// The connection is established.
     Open = 4,
     /// The client has sent a FIN (RFC 9293, 3.6), and the backend has not.
+    #[doc(alias = "ClientFin")]
     ClientDone = 5,
     /// The backend has sent a FIN, and the client has not.
+    #[doc(alias = "BackendFin")]
     BackendDone = 6,
     /// Both ends have sent a FIN, or the connection was reset before it was established.
     Closing = 7,
     /// The client has reset an established connection. Another packet from the client shows that the RST was forged, and reopens it.
+    #[doc(alias = "ClientReset")]
     ClientGone = 8,
     /// The backend has reset an established connection. Another packet from the backend shows that the RST was forged, and reopens it.
+    #[doc(alias = "BackendReset")]
     BackendGone = 9,
     /// The backend has retransmitted its SYN-ACK, so the client's ACK was lost or forged. The client's next packet establishes the
     /// connection.
+    #[doc(alias = "SynAckRetransmitted")]
     Doubted = 10,
     /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have completed.
     DoneDoubted = 11,
@@ -39,7 +44,7 @@ pub enum Phase {
 
 impl Phase {
     /// Whether the connection is closed or reset.
-    pub const fn is_over(self) -> bool {
+    pub const fn is_closed(self) -> bool {
         matches!(self, Self::Closing | Self::ClientGone | Self::BackendGone)
     }
 }
@@ -48,16 +53,21 @@ impl Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A SYN from the client.
+    #[doc(alias = "Syn")]
     Asked,
     /// A client's packet without SYN, FIN or RST. A SYN-ACK from the client also counts as this.
+    #[doc(alias = "ClientData")]
     Spoken,
     /// A SYN-ACK from the backend, possibly a retransmission.
+    #[doc(alias = "SynAck")]
     Accepted,
     /// A backend's packet without SYN, FIN or RST.
     Answered,
     /// A FIN from the client.
+    #[doc(alias = "ClientFin")]
     ClientDone,
     /// A FIN from the backend.
+    #[doc(alias = "BackendFin")]
     BackendDone,
     /// A RST from the client, possibly forged.
     ClientReset,
@@ -146,7 +156,7 @@ impl State {
     /// The entry's eviction priority: lower ranks are evicted first; `None` is never evicted.
     pub(super) const fn eviction_rank(self) -> Option<u8> {
         match self.phase() {
-            phase if phase.is_over() => Some(0),
+            phase if phase.is_closed() => Some(0),
             Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => Some(1),
             _ => None,
         }
@@ -213,8 +223,8 @@ impl State {
             (Phase::ClientGone, Event::Spoken) | (Phase::BackendGone, Event::Answered) => {
                 Phase::Open
             }
-            (closed, Event::Asked) if closed.is_over() => Phase::Opening,
-            (closed, _) if closed.is_over() => closed,
+            (closed, Event::Asked) if closed.is_closed() => Phase::Opening,
+            (closed, _) if closed.is_closed() => closed,
             (Phase::Opening | Phase::Answered, Event::Accepted) => Phase::Answered,
             (Phase::ClientDone | Phase::DoneDoubted, Event::Accepted) => Phase::DoneDoubted,
             (_, Event::Accepted) => Phase::Doubted,

@@ -80,7 +80,7 @@ fn apply_events(table: &Table, connection: &Connection, events: &[Event], now: T
     for event in events {
         let is_reply = matches!(event, Accepted | Answered | BackendDone | BackendReset);
         let lookup = if is_reply { connection.reply_key() } else { connection.request() };
-        table.find(&lookup, now).unwrap().note(*event, now);
+        table.find(&lookup, now).unwrap().update(*event, now);
     }
 }
 
@@ -220,7 +220,7 @@ fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
     // A client's packets alone do not establish a connection.
     let table = table_with(sample_conn());
     apply_events(&table, &sample_conn(), &[ClientReset, Spoken, Spoken], Tick(0));
-    assert!(table.find(&sample_conn().request(), Tick(0)).unwrap().phase().is_over());
+    assert!(table.find(&sample_conn().request(), Tick(0)).unwrap().phase().is_closed());
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn active_flow_never_expires_and_most_packets_do_not_rewrite_its_expiry() {
     for second in 0..1_000 {
         let found = table.find(&request, Tick(second)).unwrap();
         stores += u32::from(state.replace(found.state) != Some(found.state));
-        found.note(Spoken, Tick(second));
+        found.update(Spoken, Tick(second));
     }
     assert!(stores < 300, "{stores}");
     assert!(table.find(&request, Tick(1_100)).is_none());
@@ -323,7 +323,7 @@ fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
         probe::with_mode(mode, || {
             assert_eq!(table.insert(&connection(socket(6, 1000), 1, 2), Tick(0)), Inserted::Full);
             assert!(!find_existing().end());
-            find_existing().note(Accepted, Tick(0));
+            find_existing().update(Accepted, Tick(0));
         });
         assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(existing, phase)]);
     }

@@ -281,7 +281,7 @@ impl Table {
         for (note, word) in lines.notes().0.iter().zip([seed[0], seed[1] | 1]) {
             note.store(word, Ordering::Relaxed);
         }
-        Self::taken_over(lines, counts)
+        Self::adopt(lines, counts)
     }
 
     /// Adopts the table that is already on these lines. Only one process at a time may change it, or read it while
@@ -290,7 +290,7 @@ impl Table {
     /// # Errors
     ///
     /// As [`Table::new`].
-    pub fn taken_over(lines: SharedLines, counts: SharedLines) -> Result<Self, BadSize> {
+    pub fn adopt(lines: SharedLines, counts: SharedLines) -> Result<Self, BadSize> {
         if lines.is_empty() || lines.len() > MAX_LINES {
             return Err(BadSize { lines: lines.len() });
         }
@@ -328,7 +328,7 @@ impl Table {
 
     /// Whether `key` was already seen on this port in this tick, so that there is nothing to learn.
     #[inline(always)]
-    pub fn knows(&self, key: Key, entry: Entry, now: Tick) -> bool {
+    pub fn is_fresh(&self, key: Key, entry: Entry, now: Tick) -> bool {
         self.view().is_up_to_date(key, entry, now)
     }
 

@@ -10,7 +10,7 @@ use super::condition::{Condition, Match};
 use super::{Flow, ResolvedAddresses, Rule};
 use crate::tables::connection_log::{Judgement, LogWriter};
 
-/// A compiled ACL. Equal ACLs have the same [hash](Rules::edition).
+/// A compiled ACL. Equal ACLs have the same [hash](Rules::content_hash).
 #[derive(Clone, derive_more::Debug)]
 #[debug("Rules({:?}, {conditions:?}, {binding:?})", classifier.rules)]
 pub struct Rules {
@@ -82,7 +82,7 @@ impl Rules {
         let mut edition = if classifier.rules.is_empty() { 0 } else { classifier.rules_hash };
         if binding.owner.is_some() || !conditions.is_empty() {
             let mut hasher = DefaultHasher::new();
-            let network_edition = binding.network.as_deref().map(Self::edition);
+            let network_edition = binding.network.as_deref().map(Self::content_hash);
             (edition, &conditions, network_edition).hash(&mut hasher);
             (binding.mode, binding.owner, binding.is_published).hash(&mut hasher);
             edition = hasher.finish() >> 16;
@@ -93,7 +93,7 @@ impl Rules {
 
     /// A 48-bit hash of all that its verdicts depend on, except resolved addresses.
     #[inline(always)]
-    pub fn edition(&self) -> u64 {
+    pub fn content_hash(&self) -> u64 {
         self.edition
     }
 
@@ -116,7 +116,7 @@ impl Rules {
     }
 
     /// Copies the hit counts from `previous`, if its rules differ from these only in their addresses.
-    pub fn count_on(&self, previous: &Self) {
+    pub fn inherit_hits(&self, previous: &Self) {
         self.classifier.count_on(&previous.classifier);
     }
 

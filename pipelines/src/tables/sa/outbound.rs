@@ -84,7 +84,7 @@ impl Outbound {
     }
 
     /// The maximum number of packets, since sequence numbers never wrap (RFC 4303, 3.3.3).
-    pub fn most_packets(&self) -> u64 {
+    pub fn max_packets(&self) -> u64 {
         if self.extended { u64::MAX } else { u32::MAX.into() }
     }
 
@@ -96,15 +96,15 @@ impl Outbound {
     /// Exports the packet and byte counts for a hot restart, and disables this SA so that no sequence number is used twice. Only one SA may
     /// import them, and no worker may be encrypting.
     #[must_use = "the key cannot be used again without these counts"]
-    pub fn give_away(&self) -> [u64; 2] {
+    pub fn export_and_disable(&self) -> [u64; 2] {
         let counts = [self.last_seq.read(), self.bytes.read()];
-        self.last_seq.set(self.most_packets());
+        self.last_seq.set(self.max_packets());
         counts
     }
 
     /// Continues from the counts of an SA with the same key and first IV. No worker may be encrypting.
     pub fn take_over(&self, [packets, bytes]: [u64; 2]) {
-        self.last_seq.set(packets.min(self.most_packets()));
+        self.last_seq.set(packets.min(self.max_packets()));
         self.bytes.set(bytes);
     }
 
@@ -117,7 +117,7 @@ impl Outbound {
     #[inline(always)]
     pub(crate) fn next_sequence(&self, bytes: usize) -> Option<(u64, u64)> {
         let last_sequence = self.last_seq.read();
-        if last_sequence == self.most_packets() {
+        if last_sequence == self.max_packets() {
             return None;
         }
         self.last_seq.add(1);
@@ -196,7 +196,7 @@ mod tests {
     fn exported_sa_stops_sending_and_the_importing_sa_continues_its_sequence() {
         let (old, new) = (outbound(5), outbound(5));
         assert_eq!(old.next_sequence(67), Some((1, 5)));
-        new.take_over(old.give_away());
+        new.take_over(old.export_and_disable());
         assert_eq!(old.next_sequence(67), None);
         assert_eq!(new.next_sequence(257), Some((2, 6)));
         assert_eq!((new.packets(), new.bytes()), (2, 324));

@@ -69,8 +69,11 @@ impl Services {
             let service = match previous.published(frontend) {
                 Some(old) if old == current => Arc::clone(old),
                 _ => {
-                    let copy =
-                        Service::beside([&**current], current.backends.clone(), current.settings);
+                    let copy = Service::sharing_maglev(
+                        [&**current],
+                        current.backends.clone(),
+                        current.settings,
+                    );
                     Arc::new(copy.for_ports(&ports))
                 }
             };

@@ -133,7 +133,7 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 #[test]
 fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
     let old_process = with_connection();
-    old_process.flow_entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
+    old_process.flow_entries().for_each(|entry| entry.metadata().flags.store(0, Relaxed));
     let translated = old_process.run_tc(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
     let mut new_process =

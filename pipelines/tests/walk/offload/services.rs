@@ -176,11 +176,11 @@ fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
     let (producer, _events) = RingBuffer::new(67);
     // The filter does not match the next connection, so that one is offloaded. It must not lead to a new service flow.
     let filter = Filter { l4_port: Some(50_001), ..Filter::ANY };
-    offloaded.bench.switch().follow(Some(Tracer::new(filter, producer)));
+    offloaded.bench.switch().set_tracer(Some(Tracer::new(filter, producer)));
     offloaded.send(0, &request(50_000, SYN));
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(!offloaded.send(0, &request(50_001, SYN)));
-    offloaded.bench.switch().follow(None);
+    offloaded.bench.switch().set_tracer(None);
     offloaded.send(0, &request(50_002, SYN));
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(50_003, SYN)));

@@ -316,7 +316,7 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
 fn backends_behind_a_blocked_tunnel_are_avoided_if_the_peer_supports_probes() {
     let [mut first, _] = hosts_with_configured_service();
     let backends_after_ticks = |node: &mut TestDaemon| {
-        (0..4).for_each(|_| node.daemon.fit_in());
+        (0..4).for_each(|_| node.daemon.maintain_cluster());
         backend_rows(node)
     };
     assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
@@ -363,7 +363,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     node.configure(&format!("{base_toml}{file_service}"));
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
     assert_eq!(service_rows(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
-    node.daemon.fit_in();
+    node.daemon.maintain_cluster();
     let cause = exclusion_reason(&node, "frontend", 2);
     assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
     node.configure(&base_toml);
@@ -553,7 +553,7 @@ proptest! {
         let (mut node, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
         for events in batches {
             events.into_iter().for_each(|event| apply_event(&mut node, &mut remote_records, event));
-            node.daemon.follow_cluster(remote_records.iter().map(|(host, records)| records_event(*host, records)));
+            node.daemon.apply_cluster_events(remote_records.iter().map(|(host, records)| records_event(*host, records)));
             // Records are applied again, because removals may have resolved conflicts.
             (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local));
             published_records(&node);
@@ -561,7 +561,7 @@ proptest! {
             node.resync();
             prop_assert_eq!(Model::diff(&old_model, node.model()), []);
             let switch = node.daemon.switch();
-            let compiled = compile_all(node.model(), switch.ways(), SEED);
+            let compiled = compile_all(node.model(), switch.peer_paths(), SEED);
             prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&compiled));
         }
     }
@@ -588,7 +588,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         |number: u16| endpoint(5000, &format!("end-{number}"), (0x1000 + number).to_be_bytes(), 16);
     let services = (0..count / 10).map(|number| make_service(number, 5 * number));
     let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
-    node.daemon.follow_cluster([records_event(2, &records)]);
+    node.daemon.apply_cluster_events([records_event(2, &records)]);
     node.daemon.cluster.apply_records(&mut node.daemon.local);
     let count_allocations = |work: &mut dyn FnMut()| {
         let baseline = allocations();
@@ -599,8 +599,9 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         [remote_endpoint(count), remote_endpoint(0), make_service(1, 6)].map(|item| {
             records.put(item);
             let tables = node.daemon.switch().plane.tables();
-            let apply_cost =
-                count_allocations(&mut || node.daemon.follow_cluster([records_event(2, &records)]));
+            let apply_cost = count_allocations(&mut || {
+                node.daemon.apply_cluster_events([records_event(2, &records)])
+            });
             assert_ne!(format_tables(&node.daemon.switch().plane.tables()), format_tables(&tables));
             apply_cost
         });

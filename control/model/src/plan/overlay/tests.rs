@@ -46,7 +46,7 @@ fn without_remote() -> &'static str {
 }
 
 fn plan_with_link(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
-    old.plan_over(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
+    old.plan_with_link(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
 
 /// An underlay device with this MTU, or a missing device if `mtu` is 0.
@@ -121,7 +121,7 @@ fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed()
     assert!(matches!(changed, Change::PeerChanged { .. }));
     let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
     let Change::RemoteRemoved(remote) = removed else { panic!("{removed:?}") };
-    assert_eq!((endpoint.segment, endpoint.mac), remote.station());
+    assert_eq!((endpoint.segment, endpoint.mac), remote.mac_key());
     assert!(!changes.iter().any(Change::is_removal));
 
     // The endpoint can migrate back to the peer, although its address is then quarantined on this host.
@@ -288,7 +288,7 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     assert_eq!(["x", "y", "z"].map(|n| vni_of(&inventory, n)), [4096, 4097, 4098]);
     // VNIs survive a restart, even if the networks' order changes.
     let vnis = inventory.vnis.clone();
-    let restored = Inventory::new(Ipam::new(QUARANTINE)).numbered(vnis);
+    let restored = Inventory::new(Ipam::new(QUARANTINE)).with_vnis(vnis);
     let Plan { next, vnis, .. } =
         plan(&restored, &overlay_config(&[("w", None), ("z", None), ("y", None)]));
     assert_eq!(["w", "y", "z"].map(|n| vni_of(&next, n)), [4096, 4097, 4098]);
@@ -336,7 +336,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
         "name": "late", "driver": "overlay", "vni": 77, "subnets": ["10.0.30.0/24"],
     }));
     let desired_state = desired(BASE, std::slice::from_ref(&network));
-    let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
+    let plan =
+        Inventory::default().plan_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
     let late = &plan.next.model().networks["late"];
     assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
     let (_, skipped) = Desired::new(&Config::default(), &[network]);
@@ -351,7 +352,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
         |address| config::Peer::from_json(json!({ "name": "d", "address": address })).unwrap();
     assert!(desired_state.add_peer(Origin::Api, peer_at("192.0.2.13")).is_err());
     desired_state.add_peer(Origin::Api, peer_at("192.0.2.14")).unwrap();
-    let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
+    let plan =
+        Inventory::default().plan_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
@@ -397,9 +399,9 @@ fn apply_change(model: &mut Model, change: &Change) {
         }
         Change::PeerRemoved(old) => _ = model.peers.remove(&old.spec.name),
         Change::RemoteAdded(new) | Change::RemoteChanged { new, .. } => {
-            model.remotes.insert(new.station(), Arc::clone(new));
+            model.remotes.insert(new.mac_key(), Arc::clone(new));
         }
-        Change::RemoteRemoved(old) => _ = model.remotes.remove(&old.station()),
+        Change::RemoteRemoved(old) => _ = model.remotes.remove(&old.mac_key()),
         _ => {}
     }
 }

@@ -75,7 +75,7 @@ proptest! {
                 Operation::SetState(..) => {}
                 Operation::SetTimeout(seconds) => reference.timeout = seconds,
                 Operation::Wait(seconds) => reference.now += seconds,
-                Operation::Restart => inventory = Inventory::default().draining(stored_drains.clone()),
+                Operation::Restart => inventory = Inventory::default().with_drains(stored_drains.clone()),
             }
             let now = Duration::from_secs(reference.now);
             let plan = inventory.plan(&reference.desired(), now).unwrap();
@@ -86,12 +86,12 @@ proptest! {
                 };
             }
             inventory = plan.next;
-            if let Some(plan) = inventory.pass(now) {
+            if let Some(plan) = inventory.plan_drain_timeouts(now) {
                 inventory = plan.next;
             }
             let eligibilities: Vec<_> = inventory.model.services["s"].backends().map(|(_, s)| s).collect();
             prop_assert_eq!(eligibilities, reference.eligibilities());
-            prop_assert!(inventory.pass(now).is_none(), "a second expiry must change nothing");
+            prop_assert!(inventory.plan_drain_timeouts(now).is_none(), "a second expiry must change nothing");
             let draining = reference.states.iter().filter(|(state, _)| *state == State::Draining);
             prop_assert_eq!(stored_drains.len(), draining.count());
         }
@@ -114,11 +114,14 @@ fn removed_backend_keeps_draining_after_a_restart() {
     let to_drain_entry =
         |record: DrainRecord| ((record.service, record.backend), record.since.unwrap());
     let drains = plan.drains.into_iter().map(to_drain_entry);
-    let restarted = Inventory::default().draining(drains).plan(&desired(json!([])), secs(120));
+    let restarted = Inventory::default().with_drains(drains).plan(&desired(json!([])), secs(120));
     let restarted = restarted.unwrap().next;
     assert_eq!(restarted.model.services["s"].removed, expected);
-    assert!(restarted.pass(secs(129)).is_none());
-    assert_eq!(restarted.pass(secs(130)).unwrap().next.model.services["s"].removed, []);
+    assert!(restarted.plan_drain_timeouts(secs(129)).is_none());
+    assert_eq!(
+        restarted.plan_drain_timeouts(secs(130)).unwrap().next.model.services["s"].removed,
+        []
+    );
 }
 
 #[test]
@@ -138,6 +141,10 @@ fn backend_naming_an_alias_expands_to_all_endpoints_with_that_alias() {
     for (alias, is_incremental) in [("sql", true), ("app", false)] {
         let new = Arc::new(config::Port { aliases: vec![alias.into()], ..(*old).clone() });
         let step = config::Step::Endpoint { old: Some(Arc::clone(&old)), new: Some(new) };
-        assert_eq!(inventory.step(&step, secs(0)).unwrap().is_some(), is_incremental, "{alias}");
+        assert_eq!(
+            inventory.plan_incremental(&step, secs(0)).unwrap().is_some(),
+            is_incremental,
+            "{alias}"
+        );
     }
 }

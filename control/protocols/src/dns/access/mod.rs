@@ -219,7 +219,7 @@ impl Registry {
             };
         }
         if let Some(owner) =
-            model.resident(segment, &config::service::BackendTarget::Address(address, None))
+            model.address_owner(segment, &config::service::BackendTarget::Address(address, None))
         {
             return self
                 .querier_in(&owner.endpoint.and_then(Endpoint::netns).map(ToString::to_string));

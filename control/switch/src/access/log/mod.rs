@@ -167,7 +167,7 @@ impl ConnectionLog {
         for event in events {
             self.follow(event);
         }
-        let dns = plane.names().access();
+        let dns = plane.dns_server().access();
         let mut pass = Pass {
             namer: Namer::new(model, paths, dns),
             next: next.unwrap_or(model),

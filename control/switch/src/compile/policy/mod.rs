@@ -44,7 +44,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     for network in model.networks.values().filter(has_changed).chain(model.extended_networks()) {
         compiler.put_network(network);
     }
-    let naming = names.iter().flat_map(|name| model.naming(name));
+    let naming = names.iter().flat_map(|name| model.endpoints_with_rules_for(name));
     let endpoints = changed_endpoints(changes, model)
         .into_iter()
         .chain(naming)

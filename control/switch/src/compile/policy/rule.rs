@@ -45,7 +45,7 @@ pub(super) fn classify(
     }
     let rules = Rules::new(rules);
     if let Some(old) = old {
-        rules.count_on(old);
+        rules.inherit_hits(old);
     }
     Arc::new(rules)
 }
@@ -97,7 +97,8 @@ fn fixed_addresses(
 
 /// The addresses of the endpoint, service or network with a name. There are none if it does not exist.
 fn object_addresses(model: &Model, network: &Network, name: &str) -> Ranges {
-    if let Some(owner) = model.resident(network.id, &BackendTarget::Endpoint(name.to_owned())) {
+    if let Some(owner) = model.address_owner(network.id, &BackendTarget::Endpoint(name.to_owned()))
+    {
         let link_local = ipv6::link_local(owner.mac).into();
         return Ranges::of_addresses(owner.addresses.iter().map(IpNet::addr).chain([link_local]));
     }

@@ -42,7 +42,7 @@ fn unchanged_static_sas_keep_their_state_across_reloads() {
     let peer = model.peers["b"].id;
     let mut tables = compile_all(model, &paths, SEED);
     let mut reload = |config: &Config, now| {
-        let rerouted = paths.secure(model, &StaticSa::load(config, 1).unwrap(), now);
+        let rerouted = paths.install_static_sas(model, &StaticSa::load(config, 1).unwrap(), now);
         tables = reroute(&tables, &rerouted, model, &paths);
         assert_eq!(format_tables(&tables), format_tables(&compile_all(model, &paths, SEED)));
         (rerouted.is_empty(), tables.clone())
@@ -74,7 +74,7 @@ fn tunnel_mode_reduces_the_peer_mtu_by_an_ip_header() {
     config.sas[0].tunnel = true;
     let plan = Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO).unwrap();
     let (model, mut paths) = (plan.next.model(), PeerPaths::default());
-    paths.secure(model, &StaticSa::load(&config, 1).unwrap(), NOW);
+    paths.install_static_sas(model, &StaticSa::load(&config, 1).unwrap(), NOW);
     let tables = compile_all(model, &paths, SEED);
     assert_eq!(tables.port(model.peers["b"].id).mtu.bytes(), 1408 - 20);
 }

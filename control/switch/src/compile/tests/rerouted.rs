@@ -23,7 +23,7 @@ fn tunnel_headers_are_updated_when_next_hops_are_resolved() {
     assert!(!tunnel(&socket_tables, b).underlay.checksum, "the kernel computes the checksum");
 
     let mut paths = PeerPaths::default();
-    paths.forget_hops();
+    paths.use_own_next_hops();
     let mut tables = reroute(&socket_tables, &Rerouted::All, model, &paths);
     assert!(tunnel(&tables, b).hops.is_empty() && tunnel(&tables, c).hops.is_empty());
     assert!(tunnel(&tables, b).underlay.checksum && tunnel(&tables, c).underlay.checksum);

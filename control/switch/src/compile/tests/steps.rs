@@ -182,7 +182,7 @@ proptest! {
         let mut switch = TestSwitch::new(3);
         switch.apply_desired(&desired, 0);
         let mut zones = Zones::of(switch.inventory.model());
-        let mut validator: ObjectValidator = desired.into_census();
+        let mut validator: ObjectValidator = desired.into_validator();
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
             let (inventory, old) = (&switch.inventory, objects.get(&key).cloned());
@@ -215,7 +215,7 @@ proptest! {
             }
             prop_assert_eq!(validator.step(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
-            let plan = match (inventory.step(&step, now), inventory.plan(&desired, now)) {
+            let plan = match (inventory.plan_incremental(&step, now), inventory.plan(&desired, now)) {
                 (Ok(None), full) => full.ok(),
                 (Ok(Some(plan)), Ok(full)) => Some(plan).inspect(|plan| assert_same_plan(plan, &full)),
                 (Err(errors), Err(full_errors)) if errors == full_errors => None,
@@ -259,7 +259,10 @@ fn single_object_changes_are_planned_incrementally() {
         (Kind::Peer, moved_peer(), None, 1),
     ] {
         let step = step_of(kind, old, new);
-        let plan = inventory.step(&step, Duration::ZERO).unwrap().expect("an incremental plan");
+        let plan = inventory
+            .plan_incremental(&step, Duration::ZERO)
+            .unwrap()
+            .expect("an incremental plan");
         assert_eq!(plan.changes.len(), change_count, "{step:?}");
         inventory = plan.next;
     }

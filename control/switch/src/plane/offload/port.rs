@@ -19,7 +19,7 @@ use crate::plane::port_spec::PortSpec;
 
 #[derive(Debug, Default)]
 pub(in crate::plane) struct PortOffload {
-    /// The port's [open count](Port::served) when the tc program was attached, and the device that has the program. The device is `None` if
+    /// The port's [open count](Port::open_generation) when the tc program was attached, and the device that has the program. The device is `None` if
     /// attaching failed, or if an underlay has no VXLAN device.
     attachment: Option<(u32, Option<DeviceId>)>,
     /// Counts offloaded packets. It is also in [`Port::counters`].
@@ -65,7 +65,7 @@ pub(super) fn attach(
     port: &mut Port,
     hook: Hook,
 ) -> Option<offload::Device> {
-    let open_count = port.served()?;
+    let open_count = port.open_generation()?;
     if port.offload.attachment.is_none_or(|(count, _)| count != open_count) {
         let result = attach_program(context, port, hook).inspect_err(|error| {
             tracing::warn!(port = port.name(), %error, "workers forward all its flows");

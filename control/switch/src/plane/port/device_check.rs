@@ -54,7 +54,7 @@ impl DeviceCheck<'_> {
         let netns = || self.spec.socket_netns(&self.plane.resources);
         drive.is_xdp()
             && may_have_changed
-            && !self.plane.is_heir()
+            && !self.plane.is_taking_over()
             && netns().is_ok_and(|netns| drive.has_changed_queues(&netns))
     }
 

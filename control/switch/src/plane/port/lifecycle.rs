@@ -48,7 +48,7 @@ impl Port {
                 error.into_waiting(self.spec.netns())
             }
         };
-        if plane.is_heir() {
+        if plane.is_taking_over() {
             self.claim_inherited_queues(plane);
         }
         if had_program && let Ok(pins) = plane.resources.pins() {
@@ -90,7 +90,7 @@ impl Port {
         spec: PortSpec,
     ) -> Result<(), WorkerError> {
         self.owner = owner;
-        if self.limits.update(&self.owner) && self.served().is_some() {
+        if self.limits.update(&self.owner) && self.open_generation().is_some() {
             let result = PortQueues::new(plane, self).add_limiters();
             self.close_on_error(plane, result)?;
         }
@@ -104,13 +104,13 @@ impl Port {
         let old_spec = std::mem::replace(&mut self.spec, spec);
         if let (PortSpec::Engine(old), PortSpec::Engine(new)) = (&old_spec, &self.spec)
             && old.config == new.config
-            && self.served().is_some()
+            && self.open_generation().is_some()
         {
             // A container engine has only moved the device to another namespace. Open queues keep working, so there is nothing to do.
             return Ok(());
         }
         if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
-            if self.served().is_none() {
+            if self.open_generation().is_none() {
                 return self.retry(plane);
             }
             self.close(plane, "reopening the device with new I/O settings")?;
@@ -198,7 +198,7 @@ impl Port {
         plane: &Plane,
         inherited: &InheritedState,
     ) -> Result<(), WorkerError> {
-        if self.served().is_none() {
+        if self.open_generation().is_none() {
             return self.retry(plane);
         }
         if let Err(error) = adopt_programs(self, plane) {

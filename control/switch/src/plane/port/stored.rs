@@ -63,7 +63,7 @@ impl Port {
         let device = self.claim_and_attach(plane);
         if device.is_none() {
             self.unstore_queues(plane);
-            for tunnels in self.spec.tunnels() {
+            if let Some(tunnels) = self.spec.tunnels() {
                 release_udp_ports(plane, tunnels);
             }
         }

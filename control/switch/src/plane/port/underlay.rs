@@ -70,7 +70,7 @@ impl<'a> UnderlayPort<'a> {
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
     pub(in crate::plane) fn update_sockets(&mut self) -> Result<(), WorkerError> {
         // Do not switch backends during a hot restart, because the old process still holds the queues.
-        if !self.plane.is_heir() {
+        if !self.plane.is_taking_over() {
             self.switch_backend()?;
         }
         self.open_esp_sockets()
@@ -141,7 +141,7 @@ impl<'a> UnderlayPort<'a> {
         let uses_dsr = has_dsr_ports(self.port);
         let peer_error =
             self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
-        if self.port.is_raw() && needs_other_backend(self.port) {
+        if self.port.uses_af_xdp() && needs_other_backend(self.port) {
             self.replace_backend(|request| {
                 io_backend::reopen_sockets(request, peer_error.as_ref())
             })?;
@@ -210,7 +210,7 @@ impl<'a> UnderlayPort<'a> {
     }
 }
 
-/// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see [`Port::is_behind`].
+/// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see [`Port::has_pending_io_change`].
 pub(super) fn needs_other_backend(port: &Port) -> bool {
     match &port.device {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {

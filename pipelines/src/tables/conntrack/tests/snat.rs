@@ -17,13 +17,14 @@ fn flow(host: u8, port: u16) -> SnatLookup {
 
 fn insert(table: &Table, flow: &SnatLookup, address: SnatAddress, now: Tick) -> Inserted {
     let entry = flow.new_entry(socket(SNAT_HOST, 0).address, MacAddr([2; 6]), IdleTimeout::TCP);
-    table.insert_outward(&entry, address, now)
+    table.insert_outbound(&entry, address, now)
 }
 
 /// Looks up a connection in both directions, and checks that the results agree.
 fn find(table: &Table, flow: &SnatLookup, address: SnatAddress, now: Tick) -> Option<Connection> {
-    let forward = table.outward(flow, address, now)?.connection;
-    let reverse = table.inward(forward.protocol, forward.client, (forward.service, address), now);
+    let forward = table.find_outbound(flow, address, now)?.connection;
+    let reverse =
+        table.find_inbound(forward.protocol, forward.client, (forward.service, address), now);
     assert_eq!(reverse.map(|found| found.connection), Some(forward), "the reply's connection");
     Some(forward)
 }
@@ -31,7 +32,9 @@ fn find(table: &Table, flow: &SnatLookup, address: SnatAddress, now: Tick) -> Op
 /// Adds a connection, records `events` for it and returns its SNAT port; `None` if it is refused.
 fn open(table: &Table, flow: &SnatLookup, address: SnatAddress, events: &[Event]) -> Option<u16> {
     let Inserted::New(entry) = insert(table, flow, address, NOW) else { return None };
-    events.iter().for_each(|event| table.outward(flow, address, NOW).unwrap().note(*event, NOW));
+    events
+        .iter()
+        .for_each(|event| table.find_outbound(flow, address, NOW).unwrap().update(*event, NOW));
     assert_eq!(find(table, flow, address, NOW), Some(entry));
     assert_eq!(insert(table, flow, address, NOW), Inserted::Known(entry));
     Some(entry.service.port)
@@ -115,8 +118,8 @@ proptest! {
             let flow = SnatLookup { segment: SegmentId(segment), ..flow(host, port) };
             match operation {
                 0 => _ = table.insert(&connection(flow.own, 1, 2), now),
-                1 => if let Some(found) = table.outward(&flow, address, now) {
-                    HANDSHAKE.iter().for_each(|event| found.note(*event, now));
+                1 => if let Some(found) = table.find_outbound(&flow, address, now) {
+                    HANDSHAKE.iter().for_each(|event| found.update(*event, now));
                 },
                 _ => if let Inserted::New(entry) | Inserted::Known(entry) = insert(&table, &flow, address, now) {
                     prop_assert_eq!(find(&table, &flow, address, now), Some(entry));
