@@ -8,7 +8,7 @@
 //!
 //! The tests need root and the binary: the one that is built with them, or the one that the
 //! environment variable `HEDDLE` names. They run concurrently only in separate processes under
-//! `tests/isolate` (see [`TestLock`]).
+//! `tests/support/isolate` (see [`TestLock`]).
 #![forbid(unsafe_code)]
 
 mod client;
@@ -97,7 +97,7 @@ pub fn heddle() -> PathBuf {
 /// The path of `heddle-next`, a build with the next version of the cluster protocol.
 pub fn next_version_heddle() -> PathBuf {
     let path = built_binary("heddle-next");
-    assert!(path.is_file(), "{} is missing: run tests/next-version", path.display());
+    assert!(path.is_file(), "{} is missing: run tests/support/next-version", path.display());
     path
 }
 
@@ -184,7 +184,7 @@ fn poll_backoff(started: Instant) {
     thread::sleep((started.elapsed() / 4).clamp(shortest, longest));
 }
 
-/// A file lock that serialises tests that share a temporary directory and therefore also `/run`. Under nextest, `tests/isolate` gives each
+/// A file lock that serialises tests that share a temporary directory and therefore also `/run`. Under nextest, `tests/support/isolate` gives each
 /// test its own directories.
 #[derive(Debug)]
 pub struct TestLock {

@@ -83,7 +83,7 @@ fn python_path() -> PathBuf {
     assert!(
         python.exists(),
         "{} is missing: `tests/run` installs it, and so does `python3 -m venv target/tools/mlrsearch && \
-         target/tools/mlrsearch/bin/pip install --require-hashes --requirement tests/mlrsearch.txt`",
+         target/tools/mlrsearch/bin/pip install --require-hashes --requirement tests/support/mlrsearch.txt`",
         python.display()
     );
     python

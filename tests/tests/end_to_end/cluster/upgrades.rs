@@ -4,7 +4,7 @@ use super::managers::three_managers;
 use super::*;
 
 #[test]
-#[ignore = "it needs `heddle-next`, which tests/next-version builds"]
+#[ignore = "it needs `heddle-next`, which tests/support/next-version builds"]
 fn hosts_are_upgraded_one_by_one() {
     let mut testbed = three_managers();
     for (host, expected) in [[4, 3, 3], [4, 4, 3], [4, 4, 4]].into_iter().enumerate() {
