@@ -20,7 +20,7 @@ pub struct Cnitool<'r> {
 struct Attachment {
     /// The values of `CAP_ARGS`.
     capability_args: Value,
-    /// The result of the last plug-in.
+    /// The result of the last plugin.
     prev_result: Value,
 }
 
@@ -30,7 +30,7 @@ impl<'r> Cnitool<'r> {
         Self { runtime, conflist, attachments: HashMap::new() }
     }
 
-    /// Runs ADD for a container. Like the other methods, returns the error of the first plug-in that fails.
+    /// Runs ADD for a container. Like the other methods, returns the error of the first plugin that fails.
     pub fn add(&mut self, container: &Container, capability_args: Value) -> Result<Value, Value> {
         let mut attachment = Attachment { capability_args, prev_result: Value::Null };
         for plugin in self.plugins() {
@@ -76,7 +76,7 @@ impl<'r> Cnitool<'r> {
         self.conflist["plugins"].as_array().unwrap()
     }
 
-    /// Builds the JSON input of a plug-in. Its `runtimeConfig` has only the arguments for which the plug-in declares a capability.
+    /// Builds the JSON input of a plugin. Its `runtimeConfig` has only the arguments for which the plugin declares a capability.
     fn plugin_input(&self, plugin: &Value, attachment: &Attachment) -> Value {
         let mut request = plugin.as_object().unwrap().clone();
         for key in ["name", "cniVersion"] {

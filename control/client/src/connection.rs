@@ -1,4 +1,4 @@
-//! HTTP client for the daemon's API socket, used by the commands and the container plug-ins.
+//! HTTP client for the daemon's API socket, used by the commands and the container plugins.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

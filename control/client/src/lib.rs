@@ -1,4 +1,4 @@
-//! The client side of heddle's API, for the command line and the container plug-ins: requests over the
+//! The client side of heddle's API, for the command line and the container plugins: requests over the
 //! Unix socket, their typed bodies and errors, and the flags that describe a service.
 //!
 //! Other programs are meant to control heddle with [`Client`] and [`AsyncClient`].

@@ -1,6 +1,6 @@
-//! Request and response bodies of the API, as far as the container plug-ins use them.
+//! Request and response bodies of the API, as far as the container plugins use them.
 //!
-//! In responses, unknown fields are ignored and missing ones take their defaults, so that a plug-in
+//! In responses, unknown fields are ignored and missing ones take their defaults, so that a plugin
 //! works with older and newer daemons.
 
 use std::collections::BTreeMap;

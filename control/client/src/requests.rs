@@ -59,7 +59,7 @@ impl AsyncClient {
         self.delete(&format!("/v1/networks/{name}")).await
     }
 
-    /// Looks up the value of a key-value record that a plug-in has stored with a network.
+    /// Looks up the value of a key-value record that a plugin has stored with a network.
     pub async fn record(
         &self,
         network: &str,

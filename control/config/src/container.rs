@@ -1,4 +1,4 @@
-//! Container names, stored as endpoint aliases, and the encoding of container labels as selectors. The container plug-ins name an endpoint
+//! Container names, stored as endpoint aliases, and the encoding of container labels as selectors. The container plugins name an endpoint
 //! after an ID and put the container's name in its first alias, so that the name is stored and replicated with the endpoint.
 
 use base::hash::fnv1a;
@@ -7,12 +7,12 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 
 /// The prefix of the names of Podman's endpoints.
 pub const PODMAN_PREFIX: &str = "podman-";
-/// The prefix of the names of the CNI plug-in's endpoints.
+/// The prefix of the names of the CNI plugin's endpoints.
 pub const CNI_PREFIX: &str = "cni-";
 /// The maximum number of a container's labels that become selectors, and of its unconfirmed ones. The first in key order are used.
 pub const MAX_LABELS: usize = 256;
 const PLUGIN_PREFIXES: [&str; 3] = [CNI_PREFIX, "docker-", PODMAN_PREFIX];
-/// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
+/// The minimum number of hexadecimal digits at the end of an endpoint name that a plugin generated.
 const MIN_HEX_ID_LEN: usize = 12;
 /// The suffix of a Kubernetes pod's DNS alias. Without it, `NAME.NAMESPACE` could shadow a public domain.
 const POD_SUFFIX: &str = ".pod";
@@ -51,7 +51,7 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     Some(alias).filter(|alias| is_name(alias))
 }
 
-/// Whether the CNI or the Podman plug-in has created an endpoint. Such an endpoint ends with its network namespace.
+/// Whether the CNI or the Podman plugin has created an endpoint. Such an endpoint ends with its network namespace.
 pub fn is_attachment(endpoint: &str) -> bool {
     is_generated(endpoint, &[CNI_PREFIX, PODMAN_PREFIX])
 }
@@ -89,7 +89,7 @@ pub fn shortened(name: &str) -> String {
     name.chars().take(MAX_NAME_LEN - hash.len()).chain(hash.chars()).collect()
 }
 
-/// The container name that a plug-in has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
+/// The container name that a plugin has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let alias = aliases
         .first()

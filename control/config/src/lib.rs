@@ -21,7 +21,7 @@
 //! # Keys
 //!
 //! Each key is declared once, in a `keys!` table beside its object. Its parser, default, JSON,
-//! schema, man page entry, row in `docs/configuration.md` and need for a restart follow from that.
+//! schema, man page entry, row in `docs/reference/configuration.md` and need for a restart follow from that.
 //! An object's `read` function only puts the values into fields and checks keys against each other.
 //!
 //! Serde's derives are not used for this: `Deserialize` stops at the first error and has no

@@ -35,7 +35,7 @@ pub struct HandoffState {
     pub(crate) plane: Option<PlaneHandoff>,
     /// The API's listening socket.
     pub(crate) api: Option<FdIndex>,
-    /// The path and listening socket of the Docker plug-in.
+    /// The path and listening socket of the Docker plugin.
     pub(crate) docker: Option<(PathBuf, FdIndex)>,
     /// The key exchange's SAs and their lifetimes.
     pub(crate) keys: keys::Saved,

@@ -7,7 +7,7 @@ use model::Model;
 use model::access::Member;
 use serde::{Deserialize, Serialize};
 
-/// A container's attachment to a network: an endpoint that the Docker or CNI plug-in has created.
+/// A container's attachment to a network: an endpoint that the Docker or CNI plugin has created.
 #[derive(Debug)]
 pub(crate) struct ContainerEndpoint<'m> {
     pub(crate) endpoint: &'m str,

@@ -1,4 +1,4 @@
-//! Checks heddle's plug-ins in the local Docker Engine, and that all nodes of its swarm are members of heddle's cluster.
+//! Checks heddle's plugins in the local Docker Engine, and that all nodes of its swarm are members of heddle's cluster.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::{Check, Node, PROBE_TIMEOUT};
 
-/// The managed plug-in that `host.swarm_setup` installs.
+/// The managed plugin that `host.swarm_setup` installs.
 const SWARM_PLUGIN: &str = "heddle:swarm";
 
 /// How far the daemon is with installing Docker's plugin.

@@ -14,7 +14,7 @@ const DAY_SECONDS: i64 = 86_400;
 
 pub(crate) fn check(health: &Health) -> Vec<Check> {
     let problem = health.problem.as_ref().map(|problem| {
-        Check::new("membership", "this host").fail(problem, "see docs/cluster-operations.md")
+        Check::new("membership", "this host").fail(problem, "see docs/guide/cluster-operations.md")
     });
     let mut checks: Vec<_> = problem.into_iter().collect();
     if let Some(this_member) = health.members.iter().find(|member| member.is_own) {

@@ -25,7 +25,7 @@ pub struct Node {
     pub docker: Option<PathBuf>,
     /// The socket of the Docker Engine whose swarm heddle serves, if it does.
     pub swarm: Option<PathBuf>,
-    /// Whether heddle installs its plug-in in that engine, and forms its cluster from the swarm.
+    /// Whether heddle installs its plugin in that engine, and forms its cluster from the swarm.
     pub swarm_setup: bool,
     /// The state of the host's membership; null without a daemon.
     pub cluster: Option<Health>,

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::docker::get_json;
 use crate::{Check, Node};
 
-/// Where the managed plug-in records why it could not allocate a network, below the state directory.
+/// Where the managed plugin records why it could not allocate a network, below the state directory.
 const ALLOCATION_ERRORS: &str = "swarm/allocation-errors";
 const NAME_PREFIX: &str = "docker-";
 const SHORT_ID_LEN: usize = 12;

@@ -1,4 +1,4 @@
-//! Errors in starting or packaging a plug-in.
+//! Errors in starting or packaging a plugin.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use base::unix_socket::SocketError;
 use thiserror::Error;
 
-/// An error in starting or packaging a plug-in.
+/// An error in starting or packaging a plugin.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {

@@ -18,7 +18,7 @@ pub enum Effect {
 
 pub(crate) type Outcome = Result<Effect, Box<dyn std::error::Error>>;
 
-/// The Docker, CNI and netavark plug-ins, connected to one daemon, for fuzzing.
+/// The Docker, CNI and netavark plugins, connected to one daemon, for fuzzing.
 pub struct FrontEnds {
     api: PathBuf,
     netns: PathBuf,
@@ -35,7 +35,7 @@ impl FrontEnds {
         Self { api: api.to_owned(), netns: netns.to_owned(), docker }
     }
 
-    /// Handles one request. `target` is a Docker plug-in method, `cni` (ADD), `cni COMMAND`, `netavark`
+    /// Handles one request. `target` is a Docker plugin method, `cni` (ADD), `cni COMMAND`, `netavark`
     /// (setup) or `netavark teardown`. An error is the message that the runtime would get.
     pub fn call(&self, target: &str, request: &str) -> Result<Effect, String> {
         let paths = [&*self.api, &self.netns];
@@ -49,7 +49,7 @@ impl FrontEnds {
     }
 }
 
-/// Fuzz target: handles one plug-in request without a daemon. The first line of `script` is a Docker plug-in method, `cni`
+/// Fuzz target: handles one plugin request without a daemon. The first line of `script` is a Docker plugin method, `cni`
 /// or `netavark`; the rest is the request body.
 ///
 /// # Panics

@@ -50,7 +50,7 @@ pub(super) enum Command {
     /// Configure this host with defaults, and restart the daemon with systemd.
     ///
     /// The underlay follows the swarm's data path, or else the default route. heddle serves Docker
-    /// Engine, installs its plug-in for swarm mode, avoids the swarm's ports, and forms its cluster
+    /// Engine, installs its plugin for swarm mode, avoids the swarm's ports, and forms its cluster
     /// from the swarm's nodes. There is a bridge network `default`. A file with settings of its own
     /// is not changed.
     Setup(super::setup::Options),
@@ -198,28 +198,28 @@ pub(super) enum Command {
     /// Translates the engine's requests into networks, endpoints and services of the local daemon.
     /// Start it before Docker Engine, which does not wait for it.
     DockerPlugin {
-        /// Plug-in socket that the engine connects to. The file name is the driver name.
+        /// Plugin socket that the engine connects to. The file name is the driver name.
         #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/heddle.sock")]
         socket: PathBuf,
         /// Directory in which the driver stores its networks.
         #[arg(long, value_name = "PATH", default_value = "/var/lib/heddle")]
         state: PathBuf,
-        /// Serve an engine in swarm mode, as the managed plug-in (`--managed`) does.
+        /// Serve an engine in swarm mode, as the managed plugin (`--managed`) does.
         #[arg(long)]
         swarm: bool,
-        /// Write a managed plug-in for swarm mode to this directory, for `docker plugin create`,
+        /// Write a managed plugin for swarm mode to this directory, for `docker plugin create`,
         /// and exit.
         #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["socket", "swarm"])]
         managed: Option<PathBuf>,
     },
-    /// Run as a CNI plug-in, for runtimes such as containerd.
+    /// Run as a CNI plugin, for runtimes such as containerd.
     ///
-    /// The runtime invokes heddle through a link in its plug-in directory and passes the request in
+    /// The runtime invokes heddle through a link in its plugin directory and passes the request in
     /// environment variables and on standard input.
     Cni,
-    /// Run as a netavark plug-in for Podman: `podman network create -d heddle web`.
+    /// Run as a netavark plugin for Podman: `podman network create -d heddle web`.
     ///
-    /// netavark invokes heddle through a link in its plug-in directory.
+    /// netavark invokes heddle through a link in its plugin directory.
     #[command(subcommand)]
     Netavark(Netavark),
     /// Run benchmarks and generate traffic.

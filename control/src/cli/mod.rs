@@ -91,7 +91,7 @@ fn parse_arguments(commit: Option<&str>) -> Arguments {
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// The process's arguments. If netavark has invoked heddle through its plug-in link, the `netavark` subcommand is inserted.
+/// The process's arguments. If netavark has invoked heddle through its plugin link, the `netavark` subcommand is inserted.
 fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");

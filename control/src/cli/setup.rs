@@ -119,14 +119,14 @@ fn write_config(Options { underlay, pods }: &Options) -> Result<Config, Failure>
     Ok(config)
 }
 
-/// Waits until the daemon has installed its Docker plug-in, so that the user's next command can use it.
+/// Waits until the daemon has installed its Docker plugin, so that the user's next command can use it.
 fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let wait = async { timeout(PLUGIN_TIMEOUT, NodeSetup::wait_for_plugin(engine)).await };
     match runtime.map_err(file_error(engine))?.block_on(wait) {
         Ok(true) => print("Docker has the drivers heddle and heddle:swarm"),
         Ok(false) => print("Docker is not running; it gets heddle's drivers when it starts"),
-        Err(_) => Err(Failure::failed("Docker lacks the plug-in: see `journalctl -u heddle`")),
+        Err(_) => Err(Failure::failed("Docker lacks the plugin: see `journalctl -u heddle`")),
     }
 }
 

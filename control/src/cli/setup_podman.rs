@@ -14,7 +14,7 @@ const PLUGIN_DIRECTORY: &str = "/etc/heddle/netavark";
 /// The oldest supported Podman version: older ones cannot parse `{ append = true }` in the drop-in file.
 const MIN_VERSION: (u32, u32) = (4, 8);
 
-/// Writes Podman's drop-in file and links the plug-in, if Podman is installed.
+/// Writes Podman's drop-in file and links the plugin, if Podman is installed.
 pub(super) fn run() -> Result<(), Failure> {
     let Ok(output) = Command::new("podman").arg("--version").output() else { return Ok(()) };
     if parse_version(&String::from_utf8_lossy(&output.stdout)) < Some(MIN_VERSION) {

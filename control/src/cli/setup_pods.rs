@@ -18,7 +18,7 @@ const POD_NETWORK: &str = "pods";
 const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
 /// The paths at which cargo and the distribution package install `heddle-cni`, relative to the directory of `heddle`.
 const PLUGIN_BINARIES: [&str; 2] = ["heddle-cni", "../lib/cni/heddle"];
-/// The upstream path of the plug-in for host ports, and Debian's.
+/// The upstream path of the plugin for host ports, and Debian's.
 const PORTMAP_PATHS: [&str; 2] = ["/opt/cni/bin/portmap", "/usr/lib/cni/portmap"];
 /// The first version of CNI in which a runtime sends STATUS.
 const STATUS_VERSION: &str = "1.1.0";
@@ -69,7 +69,7 @@ impl PodNetwork {
         self.subnets.iter().any(|subnet| subnet.contains(other) || other.contains(subnet))
     }
 
-    /// Installs the CNI plug-in, and the configuration list that the daemon passes to the runtime.
+    /// Installs the CNI plugin, and the configuration list that the daemon passes to the runtime.
     pub(super) fn install(&self) -> Result<(), Failure> {
         if self.subnets.is_empty() {
             return Ok(());
@@ -81,7 +81,7 @@ impl PodNetwork {
             let has_status = portmap_supports(STATUS_VERSION);
             if !has_status {
                 print(format!(
-                    "the plug-in `portmap` is missing or lacks CNI {STATUS_VERSION}, so the node stays Ready while heddle is down; \
+                    "the plugin `portmap` is missing or lacks CNI {STATUS_VERSION}, so the node stays Ready while heddle is down; \
                      with a current one, add \"{STATUS_VERSION}\" to `cniVersions` in {}",
                     conflist_path.display()
                 ))?;
@@ -105,7 +105,7 @@ impl PodNetwork {
     }
 }
 
-/// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the highest of `cniVersions`, for all plug-ins.
+/// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the highest of `cniVersions`, for all plugins.
 /// Host ports use `portmap`, as with flannel: its rules work with kube-proxy's.
 fn conflist(has_status: bool) -> Value {
     let versions = ["1.0.0"].into_iter().chain(has_status.then_some(STATUS_VERSION));

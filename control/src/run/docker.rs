@@ -19,7 +19,7 @@ const SWARM_PLUGIN_DIR: &str = "swarm";
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct DockerTasks {
-    /// The plug-in socket. The driver listens on a duplicate descriptor, so stopping the driver does not unlink the socket file.
+    /// The plugin socket. The driver listens on a duplicate descriptor, so stopping the driver does not unlink the socket file.
     pub(super) plugin_socket: Option<Socket>,
     tasks: JoinSet<()>,
 }

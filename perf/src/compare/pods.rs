@@ -1,4 +1,4 @@
-//! Kubernetes benchmark: heddle against the kernel's [pod network](flannel). No kubelet runs: the real CNI plug-ins
+//! Kubernetes benchmark: heddle against the kernel's [pod network](flannel). No kubelet runs: the real CNI plugins
 //! attach the pods, and the nodes have kube-proxy's rules.
 
 use std::fs::File;
@@ -22,8 +22,8 @@ use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Fabric, Underlay};
 use crate::lab::{self, Error, Result, process};
 
-const KERNEL_BASELINE: &str = "bridge plug-in, kernel VXLAN";
-/// Where Debian and Kubernetes install the reference plug-ins.
+const KERNEL_BASELINE: &str = "bridge plugin, kernel VXLAN";
+/// Where Debian and Kubernetes install the reference plugins.
 const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
 const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
@@ -84,7 +84,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-/// Two nodes, each with the configuration of its CNI plug-in.
+/// Two nodes, each with the configuration of its CNI plugin.
 struct PodNetwork<'a> {
     context: &'a Comparison<'a>,
     nodes: &'a [Container],
@@ -115,7 +115,7 @@ impl<'a> PodNetwork<'a> {
         let paths = CNI_PATH.map(|directory| Path::new(directory).join("bridge"));
         let plugin = paths.into_iter().find(|path| path.exists());
         let plugin = plugin
-            .ok_or_else(|| Error::Unavailable("the CNI plug-ins are not installed".into()))?;
+            .ok_or_else(|| Error::Unavailable("the CNI plugins are not installed".into()))?;
         for (number, node) in nodes.iter().enumerate() {
             let script = flannel::commands(number, DEVICE);
             node.netns().run(|| process::run(Command::new("sh").args(["-ec", &script])))??;
@@ -137,7 +137,7 @@ impl<'a> PodNetwork<'a> {
         Ok(Pod { container, address: prefix.ok_or(Error::Shown(stdout))?.addr() })
     }
 
-    /// Runs a node's plug-in as a container runtime does, and returns its output.
+    /// Runs a node's plugin as a container runtime does, and returns its output.
     fn run_plugin(&self, command: &str, node: usize, pod: &Container) -> Result<String> {
         let mut config = self.configs[node].clone();
         (config["cniVersion"], config["name"]) = ("1.0.0".into(), "pods".into());

@@ -26,7 +26,7 @@ pub fn commands(node: usize, device: &str) -> String {
     )
 }
 
-/// The configuration of the CNI `bridge` plug-in on a node. `families` is 1 for IPv4 only, and 2 for dual stack.
+/// The configuration of the CNI `bridge` plugin on a node. `families` is 1 for IPv4 only, and 2 for dual stack.
 pub fn bridge_cni_config(node: usize, families: usize) -> Value {
     let subnets = [format!("10.244.{}.0/24", node + 1), format!("fd00:10:244:{}::/64", node + 1)];
     let ranges = subnets.map(|subnet| json!([{ "subnet": subnet }]));

@@ -65,7 +65,7 @@ impl Network {
 }
 
 impl Kind {
-    /// The device type that heddle's Docker and CNI plug-ins give a container.
+    /// The device type that heddle's Docker and CNI plugins give a container.
     pub(crate) fn plugin_default(is_encrypted: bool) -> Self {
         let mut network = client::objects::Network::default();
         network.encrypted = is_encrypted;

@@ -22,7 +22,7 @@ struct State {
     pending_kill: Option<PendingKill>,
 }
 
-/// A completed plug-in call from Docker Engine.
+/// A completed plugin call from Docker Engine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call {
     /// The plugin's response time.
@@ -64,14 +64,14 @@ impl PluginProxy {
         thread::spawn(move || {
             for engine in listener.incoming() {
                 let (state, plugin) = (Arc::clone(&state), UnixStream::connect(&plugin));
-                // Errors are ignored, because Docker Engine or the plug-in may have exited.
+                // Errors are ignored, because Docker Engine or the plugin may have exited.
                 thread::spawn(move || relay(engine?, plugin?, &state));
             }
         });
         Ok(proxy)
     }
 
-    /// Schedules a SIGKILL of Docker Engine at `kill_point` of the plug-in call after `calls_left` more calls. Read-only calls do not
+    /// Schedules a SIGKILL of Docker Engine at `kill_point` of the plugin call after `calls_left` more calls. Read-only calls do not
     /// count.
     pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, kill_point: KillPoint) {
         lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, kill_point });

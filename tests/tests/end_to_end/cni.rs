@@ -1,4 +1,4 @@
-//! heddle as a CNI and netavark plug-in.
+//! heddle as a CNI and netavark plugin.
 
 use std::fmt::Debug;
 
@@ -25,7 +25,7 @@ pub(super) fn merge_json(mut object: Value, extra_keys: Value) -> Value {
     object
 }
 
-/// A configuration list in which the `tuning` plug-in follows `plugin`, and sets `somaxconn` to 67.
+/// A configuration list in which the `tuning` plugin follows `plugin`, and sets `somaxconn` to 67.
 fn chain_with_tuning(plugin: &Value) -> Value {
     let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
     json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] })
@@ -225,7 +225,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     cnitool.add(&pod_b, json!({})).unwrap();
     bulk_echo(pod_b.netns(), ("10.68.0.67", 80));
 
-    // DEL releases the address in the IPAM plug-in.
+    // DEL releases the address in the IPAM plugin.
     let lease_count = || fs::read_dir(state.path().join("pods")).unwrap().count();
     let old_leases = lease_count();
     cnitool.del(&pod_a).unwrap();
@@ -335,7 +335,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     );
 }
 
-/// Attaches a new container to a Podman network. Returns it with the plug-in's warnings.
+/// Attaches a new container to a Podman network. Returns it with the plugin's warnings.
 fn podman_container(testbed: &Testbed<Overlay>, network: &Value) -> (Container, String) {
     let name = network["name"].as_str().unwrap();
     let container = testbed.add_namespace(name);

@@ -78,7 +78,7 @@ fn only_declared_capabilities_are_applied() {
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
-        // No plug-in declares the next two capabilities, so they must not be passed on. heddle would reject both values.
+        // No plugin declares the next two capabilities, so they must not be passed on. heddle would reject both values.
         "portMappings": [{ "hostPort": 0, "containerPort": 80, "protocol": "tcp" }],
         "bandwidth": { "ingressRate": 67 },
     });

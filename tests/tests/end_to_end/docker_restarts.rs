@@ -66,7 +66,7 @@ fn containers_restart_after_a_stop_a_crash_and_a_reboot() {
 }
 
 #[test]
-#[ignore = "the engine waits for the plug-in: use tests/run docker-slow"]
+#[ignore = "the engine waits for the plugin: use tests/run docker-slow"]
 fn containers_restart_if_heddle_stopped_before_the_engine() {
     check_restarts(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
 }

@@ -105,7 +105,7 @@ impl Podman {
 #[test]
 fn documented_podman_commands_work() {
     let podman = Podman::install("heddle");
-    assert_eq!(run_blocks(&podman.testbed.hosts, include_str!("../../../docs/podman.md")), [10]);
+    assert_eq!(run_blocks(&podman.testbed.hosts, include_str!("../../../docs/guide/podman.md")), [10]);
 }
 
 test_cases! {

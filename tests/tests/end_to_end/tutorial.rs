@@ -1,9 +1,9 @@
-//! Runs the `console` blocks of `docs/tutorial.md` on two hosts, and compares the output that the
+//! Runs the `console` blocks of `docs/guide/tutorial.md` on two hosts, and compares the output that the
 //! page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
 
 use tests::prelude::*;
 
-const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
+const TUTORIAL: &str = include_str!("../../../docs/guide/tutorial.md");
 
 const HOST_LETTERS: &str = "abcde";
 

@@ -40,7 +40,7 @@ pub struct Host {
     pub docker: Option<PathBuf>,
     /// The socket of the Docker Engine whose swarm services heddle serves, if any.
     pub swarm: Option<PathBuf>,
-    /// Whether heddle installs its plug-in in the Docker Engine at `swarm`, and forms its cluster from the swarm's nodes.
+    /// Whether heddle installs its plugin in the Docker Engine at `swarm`, and forms its cluster from the swarm's nodes.
     pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
@@ -92,14 +92,14 @@ keys! {
     /// Name of the private network namespace that holds heddle's ends of veth pairs. Must differ
     /// between heddle instances on a host.
     netns: String = NAME, default: "heddle", restart: host.netns;
-    /// Socket of the [Docker network driver](docker.md) plug-in, normally
-    /// /run/docker/plugins/heddle.sock. If unset, the plug-in is disabled.
+    /// Socket of the [Docker network driver](docker.md) plugin, normally
+    /// /run/docker/plugins/heddle.sock. If unset, the plugin is disabled.
     docker: PathBuf = PATH, restart: host.docker;
     /// Socket of Docker Engine, normally /run/docker.sock. On a swarm manager, heddle serves the
     /// virtual IPs and published ports of the [swarm services](docker.md#swarm-mode) on its
     /// networks.
     swarm: PathBuf = PATH, restart: host.swarm;
-    /// Install the plug-in heddle:swarm in that engine, and [form the
+    /// Install the plugin heddle:swarm in that engine, and [form the
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
     /// Let the containers of the driver `heddle` [resolve the names of other
@@ -111,7 +111,7 @@ keys! {
     /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
     /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
     last_drop_is_policy: bool = BOOLEAN, default: false;
-    /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../SECURITY.md#cryptography)
+    /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../../SECURITY.md#cryptography)
     /// on processors with AES-NI and AVX, if it passes a self-test, and otherwise AWS-LC.
     crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
         restart: host.requires_aws_lc;

@@ -136,7 +136,7 @@ keys! {
     encrypted: bool = BOOLEAN, default: false,
         json: network.overlay.map(|overlay| overlay.encrypted);
     /// Static peers of an overlay that can have endpoints for which there is no `[[remote]]`:
-    /// guests that [migrate](guests.md#migration) between them, and those found by `learning`.
+    /// guests that [migrate](../guide/guests.md#migration) between them, and those found by `learning`.
     peers: String = list(&NAME);
 
     /// [Learn MAC addresses](overlays.md#learning) from an overlay's static peers. It needs

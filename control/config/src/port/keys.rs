@@ -34,7 +34,7 @@ keys! {
     /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a device for a
     /// container engine to move; veth: heddle creates a veth pair and keeps one end; device: an
     /// existing device, left unchanged; guest: heddle creates a TAP device for a [virtual
-    /// machine](guests.md); memory and pcap: for tests and `heddle replay`.
+    /// machine](../guide/guests.md); memory and pcap: for tests and `heddle replay`.
     kind: DeviceKind = DeviceKind::FORMAT,
         required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"guest\", \"memory\" or \"pcap\"",
         json: port.device.kind();
@@ -66,7 +66,7 @@ keys! {
     /// [Access rules](policy.md#access-rules) of the endpoint, at most 10000, each naming only the
     /// other end of a flow. The first match wins; the network's rules are checked next.
     acl: Vec<AccessRule> = list(&RULES), json: port.acl.as_ref().map(text::strings);
-    /// What [a plain name](policy.md#subjects) in these rules means. The container plug-ins set it.
+    /// What [a plain name](policy.md#subjects) in these rules means. The container plugins set it.
     acl_scope: Scope = Scope::FORMAT, default: "endpoint";
     /// Log what the rules would deny, and deny nothing. The default is the network's setting.
     acl_audit: bool = BOOLEAN;
@@ -89,7 +89,7 @@ keys! {
     /// Number of queues with which the hypervisor opens a guest's TAP.
     queues: u16 = integer!(1, 256), default: 1;
 
-    /// Let a guest [migrate](guests.md#migration) to a host that has it as `standby`. It then has
+    /// Let a guest [migrate](../guide/guests.md#migration) to a host that has it as `standby`. It then has
     /// only the addresses in `address`.
     movable: bool = BOOLEAN, default: false;
 

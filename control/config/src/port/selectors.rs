@@ -15,7 +15,7 @@ use crate::schema::{KeySpec, Schema};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Selectors(Vec<String>);
 
-/// The keys of an endpoint in the API: those of `[[port]]`, and those that container plug-ins set.
+/// The keys of an endpoint in the API: those of `[[port]]`, and those that container plugins set.
 pub const ENDPOINT: Schema = Schema::new(PORT.title, &ENDPOINT_KEYS);
 
 keys! {

@@ -1,4 +1,4 @@
-//! Generates the key tables of `docs/configuration.md`, and tests that the committed page is current.
+//! Generates the key tables of `docs/reference/configuration.md`, and tests that the committed page is current.
 
 use std::{env, fs};
 
@@ -6,7 +6,7 @@ use crate::file::ROOT;
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
-const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
 const END_MARKER: &str = "<!-- end -->";
 
 #[test]

@@ -17,7 +17,7 @@ use model::Model;
 
 #[derive(Default)]
 pub(super) struct SwarmNode {
-    /// The cluster networks in which, according to the Docker plug-in, the swarm assigns the addresses.
+    /// The cluster networks in which, according to the Docker plugin, the swarm assigns the addresses.
     swarm_networks: BTreeSet<String>,
     /// The cluster addresses that the swarm's managers have reported. They are tried like those of `cluster.join`.
     pub(super) manager_seeds: Vec<Seed>,
@@ -87,7 +87,7 @@ impl ClusterState {
     }
 
     /// Whether Docker swarm assigned an endpoint's addresses, in which case the cluster must not allocate them. Two sources are checked:
-    /// the catalog may not have a new task's service yet, and the plug-in's reports are lost at a restart.
+    /// the catalog may not have a new task's service yet, and the plugin's reports are lost at a restart.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()

@@ -31,7 +31,7 @@ pub struct TakenOver {
     pub daemon: Daemon,
     /// The API's listening socket, which may have queued connections.
     pub api: Option<OwnedFd>,
-    /// The path and listening socket of the Docker plug-in.
+    /// The path and listening socket of the Docker plugin.
     pub docker: Option<(PathBuf, OwnedFd)>,
 }
 

@@ -1,4 +1,4 @@
-//! heddle's two nftables tables, as pure functions of the [`HostSetup`]. `docs/egress-nat.md` explains
+//! heddle's two nftables tables, as pure functions of the [`HostSetup`]. `docs/reference/egress-nat.md` explains
 //! them to administrators.
 
 mod guard;

@@ -296,7 +296,7 @@ impl Ipam {
         self.allocate_from(network, |pool| pool.subnet.prefix == subnet, owner, now)
     }
 
-    /// Leases the highest free address of one subnet to `owner`. Docker and CNI's IPAM plug-ins know no lease, and allocate from the
+    /// Leases the highest free address of one subnet to `owner`. Docker and CNI's IPAM plugins know no lease, and allocate from the
     /// lowest address upwards.
     pub(crate) fn allocate_last_in(
         &mut self,

@@ -52,7 +52,7 @@ impl StaticAddresses {
         self
     }
 
-    /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other plug-ins.
+    /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other plugins.
     fn parse_cni_args(cni_args: &str) -> Self {
         let values_of = |key| {
             let pairs = cni_args.split(';').filter_map(|pair| pair.split_once('='));

@@ -51,7 +51,7 @@ impl Attachments {
         Ok(Self { client: Client::new(api)?, lock_path: api.with_extension("plugin-lock") })
     }
 
-    /// Waits until no other plug-in process changes networks or chooses addresses, and excludes them until the file is dropped. `None`
+    /// Waits until no other plugin process changes networks or chooses addresses, and excludes them until the file is dropped. `None`
     /// if the socket's directory is read-only; the daemon then refuses the later of two conflicting requests.
     pub(super) fn lock(&self) -> Option<File> {
         let file =
@@ -87,7 +87,7 @@ impl Attachments {
             let mut keys = keys.clone();
             network::prefer_offload(api, &mut keys).await?;
             match api.create_network(&keys).await {
-                // If creation failed, a concurrent plug-in process may have created the network first.
+                // If creation failed, a concurrent plugin process may have created the network first.
                 Err(error) => api.network(name).await.ok().flatten().ok_or(error),
                 created => created,
             }

@@ -1,6 +1,6 @@
-//! Applies to an endpoint what the plug-ins after heddle in a chain have set: the limits of `bandwidth`, and the MAC address of `tuning`.
+//! Applies to an endpoint what the plugins after heddle in a chain have set: the limits of `bandwidth`, and the MAC address of `tuning`.
 //!
-//! Nothing tells a plug-in that its chain has ended. So the daemon checks each new [placeholder](super::placeholder), at growing intervals.
+//! Nothing tells a plugin that its chain has ended. So the daemon checks each new [placeholder](super::placeholder), at growing intervals.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -70,7 +70,7 @@ pub(super) fn check(request: &Request) -> Result<()> {
     {
         return Err(Code::Heddle.error(format!("`{device}` has lost {lost}")));
     }
-    // Only destinations are compared: other plug-ins may have changed the next hops.
+    // Only destinations are compared: other plugins may have changed the next hops.
     let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
     let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
     let expected_routes = parse_entries::<Route>(prev_result, "routes").into_iter().flatten();
@@ -160,7 +160,7 @@ fn attach(
         }))?;
     let lock = client.lock();
     let network = networks::prepare(request, client, allocation)?;
-    // No other plug-in process changes an overlay, and its addresses may take a while.
+    // No other plugin process changes an overlay, and its addresses may take a while.
     let lock = lock.filter(|_| network.driver != "overlay");
     let network_name = network.name.clone();
     let is_shared = network_name != request.network_name();

@@ -1,4 +1,4 @@
-//! CNI ADD with the IPAM plug-in `dhcp`. That plug-in gets and renews the lease through the container's
+//! CNI ADD with the IPAM plugin `dhcp`. That plugin gets and renews the lease through the container's
 //! device, so the endpoint is first created without addresses, and is given the leased ones afterwards.
 
 use client::objects::{EndpointSpec, Keys, Network};

@@ -33,7 +33,7 @@ impl Code {
 }
 
 impl CniError {
-    /// The failure of an IPAM plug-in, with its code if it returned one.
+    /// The failure of an IPAM plugin, with its code if it returned one.
     pub(super) fn from_ipam(code: Option<u64>, message: String) -> Self {
         Self { code: code.unwrap_or(Code::Io as u64), message }
     }

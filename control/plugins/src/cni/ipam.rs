@@ -1,4 +1,4 @@
-//! Delegation to a CNI IPAM plug-in, which runs with heddle's own environment and configuration.
+//! Delegation to a CNI IPAM plugin, which runs with heddle's own environment and configuration.
 
 use std::env;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use super::error::{CniError, Code, Result};
 use super::request::Request;
 use super::{COMMAND, MAX_INPUT_BYTES};
 
-/// The result of an IPAM plug-in; empty if heddle allocates the addresses.
+/// The result of an IPAM plugin; empty if heddle allocates the addresses.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct IpamResult {
@@ -85,7 +85,7 @@ struct Failure {
     msg: Option<String>,
 }
 
-/// Runs the IPAM plug-in's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
+/// Runs the IPAM plugin's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
 pub(super) fn allocate(request: &Request) -> Result<IpamResult> {
     let output = run_plugin(request, "ADD").inspect_err(|_| _ = run_plugin(request, "DEL"))?;
     if output.is_null() {
@@ -95,14 +95,14 @@ pub(super) fn allocate(request: &Request) -> Result<IpamResult> {
     serde_json::from_value(output).map_err(decode_error)
 }
 
-/// Runs the configured IPAM plug-in, if there is one, and returns its output.
+/// Runs the configured IPAM plugin, if there is one, and returns its output.
 pub(super) fn run_plugin(request: &Request, command: &str) -> Result<Value> {
     let Some(plugin) = request.ipam_plugin() else { return Ok(Value::Null) };
-    let io_error = |error| Code::Io.error(format!("cannot run IPAM plug-in `{plugin}`: {error}"));
+    let io_error = |error| Code::Io.error(format!("cannot run IPAM plugin `{plugin}`: {error}"));
     let mut process = Command::new(find_plugin(plugin, &request.env_var("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(io_error)?;
-    // Ignore write errors: an IPAM plug-in that does not read its configuration may have exited already.
+    // Ignore write errors: an IPAM plugin that does not read its configuration may have exited already.
     _ = process.stdin.take().map(|mut input| input.write_all(request.config_text.as_bytes()));
     let mut stdout = Vec::new();
     let output =
@@ -115,7 +115,7 @@ pub(super) fn run_plugin(request: &Request, command: &str) -> Result<Value> {
     }
     let Failure { code, msg } = Failure::deserialize(stdout).unwrap_or_default();
     let reason = msg.as_deref().unwrap_or("no error message");
-    let message = format!("IPAM plug-in `{plugin}` failed on {command}: {reason}");
+    let message = format!("IPAM plugin `{plugin}` failed on {command}: {reason}");
     Err(CniError::from_ipam(code, message))
 }
 
@@ -124,6 +124,6 @@ fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf> {
     let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
     let executable = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
-    let not_found = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
+    let not_found = || format!("IPAM plugin `{plugin}` not found in CNI_PATH ({path})");
     executable.ok_or_else(|| Code::InvalidConfig.error(not_found()))
 }

@@ -1,4 +1,4 @@
-//! The CNI plug-in (specification 1.1.0) and the [`netavark`] plug-in for Podman. The runtime executes
+//! The CNI plugin (specification 1.1.0) and the [`netavark`] plugin for Podman. The runtime executes
 //! heddle once for each operation, which becomes requests to the API.
 //!
 //! Neither keeps state of its own: an endpoint's name derives from its container ID and device name.
@@ -33,11 +33,11 @@ pub use chained::follow_chained_plugins;
 /// The environment variable that names the operation.
 pub const COMMAND: &str = "CNI_COMMAND";
 
-/// The maximum size of standard input, and of an IPAM plug-in's output. A mapping for every
+/// The maximum size of standard input, and of an IPAM plugin's output. A mapping for every
 /// TCP and UDP port takes about 11 MiB.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
-/// A plug-in's output: a result, which may be null, or an error object.
+/// A plugin's output: a result, which may be null, or an error object.
 pub type Reply = Result<Value, Value>;
 
 /// Runs the CNI command in the environment against the daemon at `api`, unless the configuration
@@ -77,7 +77,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// For fuzzing: runs a CNI command for `eth0` of a fixed container. The input cannot select another API socket or an IPAM plug-in.
+/// For fuzzing: runs a CNI command for `eth0` of a fixed container. The input cannot select another API socket or an IPAM plugin.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
     use crate::fuzz::Effect;

@@ -1,4 +1,4 @@
-//! The netavark plug-in, for Podman (netavark, `plugin-API.md`, 1.0.0).
+//! The netavark plugin, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
 mod create;
 mod networks;
@@ -31,7 +31,7 @@ use options::{Network, Settings};
 
 pub use networks::{NETWORK_DIRECTORY, watch_removals};
 
-/// A netavark plug-in command.
+/// A netavark plugin command.
 #[derive(Debug, Subcommand)]
 pub enum Netavark {
     /// Create the network described on standard input.
@@ -46,7 +46,7 @@ pub enum Netavark {
         /// The path of its network namespace.
         netns: String,
     },
-    /// Print the plug-in's version and API version.
+    /// Print the plugin's version and API version.
     Info,
 }
 

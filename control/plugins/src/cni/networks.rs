@@ -20,11 +20,11 @@ use super::request::Request;
 use crate::network::{check_matches, list, security_keys};
 use crate::segment;
 
-/// The table of the daemon's records for this plug-in. An endpoint in a shared network has the name of its own network there.
+/// The table of the daemon's records for this plugin. An endpoint in a shared network has the name of its own network there.
 pub(super) const RECORD_TABLE: &str = "heddle.cni";
-/// The record of a local network that this plug-in has created. Its value is a [`Definition`].
+/// The record of a local network that this plugin has created. Its value is a [`Definition`].
 const DEFINITION_RECORD: (&str, &str) = (RECORD_TABLE, "network");
-/// The bridge of the reference plug-in, if its configuration names none.
+/// The bridge of the reference plugin, if its configuration names none.
 const DEFAULT_BRIDGE: &str = "cni0";
 
 /// Identifies the keys from which a network was created.
@@ -181,9 +181,9 @@ fn link_keys(request: &Request) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Reads the key `bridge` as the reference plug-in does, for which it may name the administrator's bridge, and may have VLANs.
+/// Reads the key `bridge` as the reference plugin does, for which it may name the administrator's bridge, and may have VLANs.
 fn place_on_bridge(request: &Request, keys: &mut Keys, bridge: &str) -> Result<()> {
-    // The default bridge is a leftover of the reference plug-in.
+    // The default bridge is a leftover of the reference plugin.
     let is_gateway = request.reference.has_gateway().unwrap_or(bridge == DEFAULT_BRIDGE);
     let is_administrators = !is_gateway && foreign_bridge(bridge)?.is_some();
     if keys.contains_key("trunk") || keys.contains_key("vlan") && is_administrators {

@@ -22,7 +22,7 @@ pub(super) const CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", 
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) api: PathBuf,
-    /// The unparsed network configuration, which is passed on to the IPAM plug-in.
+    /// The unparsed network configuration, which is passed on to the IPAM plugin.
     pub(super) config_text: String,
     pub(super) config: Config,
     pub(super) reference: ReferenceKeys,
@@ -46,7 +46,7 @@ pub(super) struct Config {
     pub(super) dns: Map<String, Value>,
     #[serde(default)]
     pub(super) runtime_config: RuntimeConfig,
-    /// The result of the previous plug-ins in the chain. It is passed on with its unknown fields.
+    /// The result of the previous plugins in the chain. It is passed on with its unknown fields.
     pub(super) prev_result: Option<Map<String, Value>>,
     #[serde(flatten)]
     pub(super) others: Map<String, Value>,
@@ -58,7 +58,7 @@ struct Ipam {
     plugin: String,
 }
 
-/// Capability arguments. containerd capitalizes their inner keys, which plug-ins in Go accept (`go-
+/// Capability arguments. containerd capitalizes their inner keys, which plugins in Go accept (`go-
 /// cni`, `types.go`).
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -198,7 +198,7 @@ impl Request {
             let message = format!("unknown key `{key}`, which is {value}{suggestion}");
             return Err(Code::UnsupportedField.error(message));
         }
-        // `ipRanges` is accepted if there is an IPAM plug-in to handle it.
+        // `ipRanges` is accepted if there is an IPAM plugin to handle it.
         let is_delegated = |key: &str| key == "ipRanges" && self.ipam_plugin().is_some();
         let mut other_args = self.config.runtime_config.others.iter();
         let unknown_arg = other_args.find(|(key, value)| !value.is_null() && !is_delegated(key));
@@ -214,7 +214,7 @@ impl Request {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
-    /// Whether the IPAM plug-in is `dhcp`, which needs the container's device to exist before it runs.
+    /// Whether the IPAM plugin is `dhcp`, which needs the container's device to exist before it runs.
     pub(super) fn uses_dhcp(&self) -> bool {
         self.ipam_plugin() == Some("dhcp")
     }
@@ -237,7 +237,7 @@ impl Request {
         config::container::shortened(&self.config.name)
     }
 
-    /// The configuration's keys that neither CNI nor a reference plug-in defines, and the network's name.
+    /// The configuration's keys that neither CNI nor a reference plugin defines, and the network's name.
     pub(super) fn network_keys(&self) -> Map<String, Value> {
         let mut keys = self.config.others.clone();
         keys.retain(|key, _| {

@@ -36,7 +36,7 @@ pub(super) struct IpConfig {
     version: Option<char>,
 }
 
-/// Parses the array `key` of a previous plug-in's CNI result. Malformed entries become `None`, so that indices are preserved.
+/// Parses the array `key` of a previous plugin's CNI result. Malformed entries become `None`, so that indices are preserved.
 pub(super) fn parse_entries<T: DeserializeOwned>(
     result: &Map<String, Value>,
     key: &str,
@@ -45,7 +45,7 @@ pub(super) fn parse_entries<T: DeserializeOwned>(
     entries.map(|entry| T::deserialize(entry).ok()).collect()
 }
 
-/// The metric of a default route that the configuration has not asked for, so that one which another plug-in adds comes first.
+/// The metric of a default route that the configuration has not asked for, so that one which another plugin adds comes first.
 const IMPLIED_ROUTE_METRIC: u32 = 1025;
 
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl ContainerSettings {
         }
     }
 
-    /// Builds the CNI result: the previous plug-in's result plus these interfaces, and the addresses, routes and DNS settings. The plug-in
+    /// Builds the CNI result: the previous plugin's result plus these interfaces, and the addresses, routes and DNS settings. The plugin
     /// `firewall` takes the first interface for the bridge.
     pub(super) fn into_result(
         self,

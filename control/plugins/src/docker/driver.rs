@@ -1,4 +1,4 @@
-//! The Docker driver's state, the dispatch of plug-in methods, and the creation and deletion of local networks.
+//! The Docker driver's state, the dispatch of plugin methods, and the creation and deletion of local networks.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ const DAEMON_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The prefix of a device's name until Docker moves it into a container.
 pub(super) const DEVICE_PREFIX: &str = "hd";
 pub(super) const NAME_PREFIX: &str = "docker-";
-/// The plug-in methods that Docker calls first, to activate the plug-in. They must succeed even if the heddle daemon is down.
+/// The plugin methods that Docker calls first, to activate the plugin. They must succeed even if the heddle daemon is down.
 const HANDSHAKE_METHODS: [&str; 5] = [
     "Plugin.Activate",
     "NetworkDriver.DiscoverNew",
@@ -82,7 +82,7 @@ impl Driver {
             state,
             pools: Pools::default(),
             removal_lock: Mutex::default(),
-            // In swarm scope, start with a clean-up: a managed plug-in starts only when Docker Engine has (re)started.
+            // In swarm scope, start with a clean-up: a managed plugin starts only when Docker Engine has (re)started.
             needs_orphan_cleanup: Cell::new(scope == Scope::Swarm),
             cleanup_lock: Mutex::default(),
             created_networks: RefCell::default(),
@@ -96,7 +96,7 @@ impl Driver {
         }
     }
 
-    /// Handles one plug-in method; `None` if it is not implemented.
+    /// Handles one plugin method; `None` if it is not implemented.
     pub(super) async fn handle(&self, method: &str, body: Value) -> Result<Option<Value>> {
         if !HANDSHAKE_METHODS.contains(&method) {
             self.clean_up_once().await?;

@@ -1,4 +1,4 @@
-//! Client for the Docker Engine API. The engine holds locks while it waits for the plug-in, so a handler
+//! Client for the Docker Engine API. The engine holds locks while it waits for the plugin, so a handler
 //! may call only [`Engine::network`], with a timeout.
 
 use std::io;
@@ -63,7 +63,7 @@ const API_VERSION: &str = "1.51";
 const PING_PATH: &str = "/_ping";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded plug-in before it responds.
+/// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded plugin before it responds.
 const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {

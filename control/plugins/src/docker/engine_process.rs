@@ -1,4 +1,4 @@
-//! The process of the engine that calls the plug-in. It is the only source for the flags that the engine's API does not report.
+//! The process of the engine that calls the plugin. It is the only source for the flags that the engine's API does not report.
 
 use std::fs;
 

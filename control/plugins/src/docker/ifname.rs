@@ -1,6 +1,6 @@
 //! The name of a container's device: Docker's `endpoint.ifname`, or `interface_name` in Compose.
 //!
-//! Engine 28 ignores `DstName` in a plug-in's reply to `Join` (moby/moby#52865), and appends the first
+//! Engine 28 ignores `DstName` in a plugin's reply to `Join` (moby/moby#52865), and appends the first
 //! free number to `DstPrefix`. A name that ends in 0 can be expressed in both ways.
 
 use super::driver::device_name;
@@ -19,7 +19,7 @@ pub(super) fn requested_name(request: &EndpointRequest) -> Option<String> {
     if prefix_of(name).is_none() {
         tracing::warn!(
             name,
-            "Docker may ignore {IFNAME_OPTION} for a plug-in unless the name ends in 0"
+            "Docker may ignore {IFNAME_OPTION} for a plugin unless the name ends in 0"
         );
     }
     Some(name.to_owned())

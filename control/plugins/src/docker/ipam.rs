@@ -230,7 +230,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes the address reservations left by a previous plug-in process. Docker explicitly requests the addresses that it still needs.
+    /// Removes the address reservations left by a previous plugin process. Docker explicitly requests the addresses that it still needs.
     pub(super) async fn release_stale_reservations(&self) -> Result<()> {
         let is_stale = |name: &String| {
             name.starts_with(RESERVATION_PREFIX)

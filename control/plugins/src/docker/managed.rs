@@ -1,7 +1,7 @@
-//! Packages this program as a managed Docker plug-in, which swarm mode requires.
+//! Packages this program as a managed Docker plugin, which swarm mode requires.
 //!
-//! The plug-in forwards no packets; the host's daemon does, whatever happens to the plug-in. Docker 20.10
-//! does not start if the plug-in of one of its networks fails to, so nothing is mounted that may be missing.
+//! The plugin forwards no packets; the host's daemon does, whatever happens to the plugin. Docker 20.10
+//! does not start if the plugin of one of its networks fails to, so nothing is mounted that may be missing.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -11,18 +11,18 @@ use std::{env, io};
 use crate::Error;
 use serde_json::{Value, json};
 
-/// The name of the plug-in's socket, in a directory shared with Docker.
+/// The name of the plugin's socket, in a directory shared with Docker.
 const SOCKET_NAME: &str = "heddle.sock";
 const PROGRAM_NAME: &str = "heddle";
-/// The host directories that are mounted into the plug-in, to provide the executable's shared libraries.
+/// The host directories that are mounted into the plugin, to provide the executable's shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
 
-/// The environment variable that makes the plug-in wait until its host has joined the cluster. It is set if `host.swarm_setup` installs it.
+/// The environment variable that makes the plugin wait until its host has joined the cluster. It is set if `host.swarm_setup` installs it.
 pub(super) const EXPECT_CLUSTER_VAR: &str = "HEDDLE_CLUSTER_EXPECTED";
 
-/// Creates a directory for `docker plugin create`. The plug-in uses the daemon at `api`, and keeps
+/// Creates a directory for `docker plugin create`. The plugin uses the daemon at `api`, and keeps
 /// its state in the host directory `state`. Fails if `directory` exists.
 pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     let file_error = |path: &Path| {
@@ -42,7 +42,7 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     fs::write(&path, format!("{:#}\n", plugin_config(&api, &state))).map_err(file_error(&path))
 }
 
-/// Builds the managed plug-in as a tar archive, which `host.swarm_setup` uploads to Docker Engine.
+/// Builds the managed plugin as a tar archive, which `host.swarm_setup` uploads to Docker Engine.
 pub(super) fn plugin_tar(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     // The running executable is read, because the file at its path may have been replaced since.
     archive_of(fs::File::open("/proc/self/exe")?, api, state)
@@ -66,7 +66,7 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     archive.into_inner()
 }
 
-/// The plug-in's `config.json` (moby's `types.PluginConfig`).
+/// The plugin's `config.json` (moby's `types.PluginConfig`).
 fn plugin_config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists());
     let libraries = libraries.map(|path| bind_mount(path, path, "ro"));
@@ -82,7 +82,7 @@ fn plugin_config(api: &Path, state: &Path) -> Value {
     })
 }
 
-/// Returns the bind mount for the API socket, and the socket's path inside the plug-in. Neither the socket nor its directory need exist yet.
+/// Returns the bind mount for the API socket, and the socket's path inside the plugin. Neither the socket nor its directory need exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let source = socket.ancestors().take(3).last().unwrap_or(socket);
     let path_in_plugin =

@@ -1,4 +1,4 @@
-//! The Docker network and IPAM plug-in: an HTTP server that translates Docker's requests into API requests.
+//! The Docker network and IPAM plugin: an HTTP server that translates Docker's requests into API requests.
 //!
 //! Docker posts JSON to a Unix socket (moby, `libnetwork/drivers/remote/api`) and holds its own locks until
 //! the reply arrives. Handlers are therefore fast and idempotent. Docker announces each network only once,
@@ -81,17 +81,17 @@ const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// How often to check whether Docker Engine has exited, while it has no connection to the plug-in.
+/// How often to check whether Docker Engine has exited, while it has no connection to the plugin.
 const ENGINE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The HTTP server of the Docker network and IPAM plug-in.
+/// The HTTP server of the Docker network and IPAM plugin.
 pub struct Plugin {
     driver: Rc<Driver>,
     socket: Socket,
 }
 
 impl Plugin {
-    /// Creates the plug-in's server on `socket` for the daemon at `api`. Its state file is loaded from the directory `state`.
+    /// Creates the plugin's server on `socket` for the daemon at `api`. Its state file is loaded from the directory `state`.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
         let driver = Rc::new(Driver::new(AsyncClient::at(api), StateFile::open(state)?, scope));
         Ok(Self { driver, socket })
@@ -106,7 +106,7 @@ impl Plugin {
         self
     }
 
-    /// Declares that the plug-in runs inside the daemon, so that it does not probe the API's socket before each request.
+    /// Declares that the plugin runs inside the daemon, so that it does not probe the API's socket before each request.
     #[must_use]
     pub fn in_daemon(self) -> Self {
         self.driver.is_in_daemon.set(true);
@@ -156,7 +156,7 @@ impl Plugin {
     }
 }
 
-/// Runs the plug-in as its own process, until SIGINT or SIGTERM. `DOCKER_HOST` names its engine.
+/// Runs the plugin as its own process, until SIGINT or SIGTERM. `DOCKER_HOST` names its engine.
 pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
@@ -180,7 +180,7 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     })
 }
 
-/// Cleans up at start: removes the address reservations of a previous plug-in process or, in a swarm, networks marked for removal.
+/// Cleans up at start: removes the address reservations of a previous plugin process or, in a swarm, networks marked for removal.
 async fn remove_leftovers(driver: Rc<Driver>) {
     if driver.scope == Scope::Local {
         return retry_cleanup(async || driver.release_stale_reservations().await).await;
@@ -251,7 +251,7 @@ fn parse_body(bytes: &[u8]) -> Result<Value> {
     Ok(serde_json::from_slice(bytes)?)
 }
 
-/// For fuzzing: handles one Docker plug-in request while no heddle daemon is reachable.
+/// For fuzzing: handles one Docker plugin request while no heddle daemon is reachable.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::error::Error>> {
     let driver = Driver::new(AsyncClient::at(Path::new("/")), StateFile::default(), Scope::Local);

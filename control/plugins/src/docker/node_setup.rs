@@ -1,4 +1,4 @@
-//! `host.swarm_setup`: installs the managed plug-in in the local engine, and forms heddle's cluster from
+//! `host.swarm_setup`: installs the managed plugin in the local engine, and forms heddle's cluster from
 //! the nodes of its swarm.
 //!
 //! The first manager to create a swarm config with a fixed name creates the cluster: the swarm keeps such
@@ -28,7 +28,7 @@ use super::swarm::ENROLMENT_ERROR_FILE;
 use super::swarm_api::{DataPath, Member, SwarmObject};
 use super::{managed, manager_search, membership, swarm_api, tasks};
 
-/// The name of the managed plug-in. With the tag `latest`, it would shadow the host-local network driver `heddle`.
+/// The name of the managed plugin. With the tag `latest`, it would shadow the host-local network driver `heddle`.
 const PLUGIN_NAME: &str = "heddle:swarm";
 /// The name of the swarm config object whose creator initialises heddle's cluster. A label of the same name holds that node's ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
@@ -88,7 +88,7 @@ enum SetupError {
     Leaving,
     #[error("no manager has admitted it yet")]
     Joining,
-    #[error("cannot package the plug-in: {0}")]
+    #[error("cannot package the plugin: {0}")]
     Package(io::Error),
     #[error("cannot listen on TCP port {port}: {0}", port = enrolment::ENROLMENT_PORT)]
     Listen(io::Error),
@@ -109,7 +109,7 @@ enum SetupError {
 }
 
 impl NodeSetup {
-    /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
+    /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plugin keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
         Self {
             engine: Engine::new(engine),
@@ -147,7 +147,7 @@ impl NodeSetup {
         }
     }
 
-    /// Waits until the engine at a socket has the plug-in enabled. Returns false at once if the
+    /// Waits until the engine at a socket has the plugin enabled. Returns false at once if the
     /// engine is not running.
     pub async fn wait_for_plugin(engine: &Path) -> bool {
         let engine = Engine::new(engine);
@@ -160,7 +160,7 @@ impl NodeSetup {
         }
     }
 
-    /// Runs one round of plug-in installation and cluster enrolment. Returns whether the set-up is complete.
+    /// Runs one round of plugin installation and cluster enrolment. Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
         let state = self.engine.node_state().await;
         let is_active = matches!(state, Ok(NodeState::Manager | NodeState::Worker));
@@ -198,7 +198,7 @@ impl NodeSetup {
             engine
                 .post_json(&format!("/plugins/{PLUGIN_NAME}/enable?timeout=0"), &json!({}))
                 .await?;
-            tracing::info!("Docker plug-in {PLUGIN_NAME} enabled");
+            tracing::info!("Docker plugin {PLUGIN_NAME} enabled");
         }
         Ok(())
     }
@@ -226,7 +226,7 @@ impl NodeSetup {
             self.enrolment_task = JoinSet::new();
         }
         if is_active {
-            // An attempt can take longer than the plug-in waits for it.
+            // An attempt can take longer than the plugin waits for it.
             if member.is_none() && !self.state_dir.join(ENROLMENT_ERROR_FILE).exists() {
                 self.record_enrolment_error(Some(&SetupError::Joining));
             }
@@ -278,7 +278,7 @@ impl NodeSetup {
         Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
-    /// Writes the reason why this node failed to join the cluster to a file. The plug-in reads that file and rejects swarm tasks.
+    /// Writes the reason why this node failed to join the cluster to a file. The plugin reads that file and rejects swarm tasks.
     fn record_enrolment_error(&self, error: Option<&SetupError>) {
         let path = self.state_dir.join(ENROLMENT_ERROR_FILE);
         let old_text = fs::read_to_string(&path).ok();

@@ -1,5 +1,5 @@
 //! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker provides no
-//! load balancer for VIPs and published ports on a plug-in's network.
+//! load balancer for VIPs and published ports on a plugin's network.
 //!
 //! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm manager, more often while a service changes.
 //! Every manager's watcher submits the services to the cluster, which owns them. On every node, the

@@ -31,7 +31,7 @@ const ALLOCATED_KEY_PREFIX: &str = "allocated for ";
 const FREED_KEY_PREFIX: &str = "freed by ";
 /// The file in the state directory that holds the reason why this node has failed to join the cluster.
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
-/// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plug-in requests.
+/// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plugin requests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a node waits for a manager to apply the settings that the allocation lacked.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);

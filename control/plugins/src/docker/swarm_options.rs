@@ -50,7 +50,7 @@ impl LateSettings {
     }
 }
 
-/// Rewrites the overlay driver's options as heddle's own, which the plug-ins of all versions read alike.
+/// Rewrites the overlay driver's options as heddle's own, which the plugins of all versions read alike.
 pub(super) fn normalize(options: &mut Options, has_ipv6_underlay: bool) -> Result<(), OptionError> {
     let mut is_encrypted = false;
     if let Some(value) = options.get_mut("encrypted") {

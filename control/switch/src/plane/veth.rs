@@ -267,7 +267,7 @@ fn heddle_end_mtu(mtu: Mtu) -> u32 {
     u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
-/// The index for heddle's end of a new veth; 0 lets the kernel choose. The CNI plug-in gives a device of the host the same index, so
+/// The index for heddle's end of a new veth; 0 lets the kernel choose. The CNI plugin gives a device of the host the same index, so
 /// that of its veths is far above the host's own.
 fn heddle_end_index(private: &mut Netlink, config: &DeviceConfig) -> Result<u32, DeviceError> {
     const FIRST_INDEX: u32 = 1 << 28;

@@ -1,4 +1,4 @@
-//! The routes that a container runtime asks a plug-in for.
+//! The routes that a container runtime asks a plugin for.
 
 use std::net::IpAddr;
 

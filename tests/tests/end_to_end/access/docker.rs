@@ -8,7 +8,7 @@ use super::log::parse_entries;
 use crate::docker_hosts::INSTALL_COMPOSE;
 use crate::tutorial::run_blocks;
 
-const TUTORIAL: &str = include_str!("../../../../docs/compose-firewall.md");
+const TUTORIAL: &str = include_str!("../../../../docs/guide/compose-firewall.md");
 /// The port of the datagrams that must not arrive.
 const TRAP_PORT: u16 = 69;
 

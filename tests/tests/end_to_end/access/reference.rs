@@ -1,4 +1,4 @@
-//! The meaning of access rules as `docs/policy.md` states it, without any of heddle's code.
+//! The meaning of access rules as `docs/reference/policy.md` states it, without any of heddle's code.
 
 use std::fmt;
 

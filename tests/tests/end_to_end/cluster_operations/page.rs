@@ -1,9 +1,9 @@
-//! Runs the commands of `docs/cluster-operations.md`, with the failures that the page describes.
+//! Runs the commands of `docs/guide/cluster-operations.md`, with the failures that the page describes.
 
 use super::*;
 use crate::tutorial::run_blocks;
 
-pub(super) const MANUAL_PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
+pub(super) const MANUAL_PAGE: &str = include_str!("../../../../docs/guide/cluster-operations.md");
 const BACKUP_PATH: &str = "lib/heddle-cluster.backup";
 
 #[test]

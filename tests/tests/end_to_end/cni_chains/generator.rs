@@ -99,7 +99,7 @@ fn generate_list(random: &mut Random, plugin: &str, number: usize) -> Conflist {
 }
 
 struct Run {
-    /// With the reference plug-in, and with heddle.
+    /// With the reference plugin, and with heddle.
     hosts: [CniHost; 2],
     lists: [Conflist; 2],
     pods: BTreeMap<usize, Pod>,
@@ -166,7 +166,7 @@ impl Run {
     fn check(&mut self, number: usize) {
         let Pod { name, list, .. } = &self.pods[&number];
         let results = self.call("CHECK", &name.clone(), &list.clone());
-        // The reference plug-ins also fail for what later ones have changed, and before version 0.4.0.
+        // The reference plugins also fail for what later ones have changed, and before version 0.4.0.
         assert!(results[0].is_err() || results[1].is_ok(), "{results:?}");
     }
 

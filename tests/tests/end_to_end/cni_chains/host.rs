@@ -21,7 +21,7 @@ pub(super) struct CniHost {
     namespaces: Vec<Container>,
     testbed: Testbed<()>,
     disk: TempDir,
-    /// Whether `heddle` replaces the type of each chain's first plug-in.
+    /// Whether `heddle` replaces the type of each chain's first plugin.
     uses_heddle: bool,
     /// The result of ADD, by pod.
     results: BTreeMap<String, Value>,
@@ -32,7 +32,7 @@ impl CniHost {
         Self::start(Testbed::empty(), true)
     }
 
-    /// A host with the reference plug-ins, and one with heddle.
+    /// A host with the reference plugins, and one with heddle.
     pub(super) fn pair() -> [Self; 2] {
         let with_heddle = Self::with_heddle();
         [Self::start(with_heddle.testbed.another(), false), with_heddle]
@@ -123,7 +123,7 @@ impl CniHost {
         self.call("ADD", pod, list).unwrap()
     }
 
-    /// Runs a command through the chain. Returns the result of ADD, or the output of the plug-in that has failed.
+    /// Runs a command through the chain. Returns the result of ADD, or the output of the plugin that has failed.
     pub(super) fn call(
         &mut self,
         command: &str,

@@ -1,4 +1,4 @@
-//! heddle in the place of the reference plug-ins `bridge`, `ptp` and `macvlan`, which give the expected values.
+//! heddle in the place of the reference plugins `bridge`, `ptp` and `macvlan`, which give the expected values.
 
 mod cases;
 mod generator;

@@ -1,10 +1,10 @@
-//! Runs the commands of `docs/guests.md` with QEMU and libvirt. The guest is emulated, and boots from `tests/vm/pack-guest` instead of a disk.
+//! Runs the commands of `docs/guide/guests.md` with QEMU and libvirt. The guest is emulated, and boots from `tests/vm/pack-guest` instead of a disk.
 #![cfg(target_arch = "x86_64")]
 
 use super::*;
 use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
 
-const PAGE: &str = include_str!("../../../../docs/guests.md");
+const PAGE: &str = include_str!("../../../../docs/guide/guests.md");
 const KERNEL_ARGUMENTS: &str =
     "panic=-1 quiet mitigations=off tsc=reliable no_timer_check cryptomgr.notests";
 const GUEST_SHELL: &str = "socat -t 60 - TCP:10.0.9.2:23,connect-timeout=2";

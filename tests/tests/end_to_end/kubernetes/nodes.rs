@@ -10,7 +10,7 @@ use tests::prelude::*;
 use crate::cgroup::Cgroup;
 use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
 
-const MANUAL_PAGE: &str = include_str!("../../../../docs/kubernetes.md");
+const MANUAL_PAGE: &str = include_str!("../../../../docs/guide/kubernetes.md");
 pub(super) const NODE_NAMES: [&str; 2] = ["host-a", "host-b"];
 const SERVICE_RANGE: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
 

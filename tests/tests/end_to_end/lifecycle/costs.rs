@@ -11,7 +11,7 @@ use Cost::*;
 /// Peers do not declare a host dead that is silent for less than this.
 const UNNOTICED_SILENCE: Duration = Duration::from_secs(2);
 
-const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
+const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/operations.md");
 const START_MARKER: &str = "<!-- generated: lifecycle -->\n";
 const END_MARKER: &str = "<!-- end -->";
 

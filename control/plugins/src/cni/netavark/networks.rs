@@ -1,6 +1,6 @@
 //! The life cycle of the networks that heddle creates for Podman.
 //!
-//! Podman tells no plug-in that it has removed a network. heddle marks the networks that it creates,
+//! Podman tells no plugin that it has removed a network. heddle marks the networks that it creates,
 //! and deletes one when Podman deletes its file, or when Podman needs its name or subnet again. The
 //! daemon refuses that while the network has endpoints or services.
 

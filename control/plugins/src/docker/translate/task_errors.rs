@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::docker::problems::Problems;
 use crate::docker::swarm_objects::Task;
 
-/// The engine quotes the plug-in method that has failed.
+/// The engine quotes the plugin method that has failed.
 const DRIVER_METHODS: [&str; 2] = ["NetworkDriver.", "IpamDriver."];
-/// The scheduler's and the engine's words for a node without the plug-in.
+/// The scheduler's and the engine's words for a node without the plugin.
 const MISSING_PLUGIN: [&str; 2] = ["missing plugin", "plugin \"heddle"];
 
 /// Reports the service `name` if the latest error of one of its replicas is heddle's, and the replica has not started since.
