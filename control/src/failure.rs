@@ -50,7 +50,8 @@ impl Failure {
         Self::failed(format!("{}: {error}", path.display()))
     }
 
-    /// The failure for an API response that cannot be parsed, because the daemon has another version.
+    /// The failure for an API response that cannot be parsed, because the daemon has another
+    /// version.
     pub(crate) fn version_mismatch(error: impl fmt::Display) -> Self {
         Self::failed(format!("daemon version mismatch: {error}"))
     }

@@ -9,10 +9,11 @@
 //! | `released` | aliases for the Rust paths of the first release |
 //!
 //! The event loop, the API server and the Docker driver share the control thread, one
-//! current-thread tokio runtime. Workers, the host stack, DNS, key negotiation, the cluster, metrics
-//! and the proxy for published ports have their own threads.
+//! current-thread tokio runtime. Workers, the host stack, DNS, key negotiation, the cluster,
+//! metrics and the proxy for published ports have their own threads.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod cli;

@@ -4,8 +4,8 @@
 //! aead [CORE]
 //! ```
 //!
-//! Packets with 8 bytes of AAD, in place, in the first-level cache. Back-ends take turns; each figure is the
-//! median of all turns.
+//! Packets with 8 bytes of AAD, in place, in the first-level cache. Back-ends take turns; each
+//! figure is the median of all turns.
 
 use std::error::Error;
 use std::time::Instant;

@@ -10,7 +10,8 @@ use std::cell::Cell;
 use std::hint::black_box;
 
 thread_local! {
-    /// This thread's allocation count. It needs no lazy initialisation or destructor, so the allocator can always access it.
+    /// This thread's allocation count. It needs no lazy initialisation or destructor, so the
+    /// allocator can always access it.
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 

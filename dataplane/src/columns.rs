@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-/// A column's heading and alignment. It is as wide as its heading or its widest cell, in characters.
+/// A column's heading and alignment. It is as wide as its heading or its widest cell, in
+/// characters.
 #[derive(Debug, Clone)]
 pub struct Column {
     /// The text in the first line.
@@ -39,7 +40,8 @@ pub fn write(
     Ok(())
 }
 
-/// Replaces terminal control characters, except those in `allowed`, by escapes such as `\u001b`, which are also valid in JSON strings.
+/// Replaces terminal control characters, except those in `allowed`, by escapes such as `\u001b`,
+/// which are also valid in JSON strings.
 pub fn escape_controls(text: &str, allowed: &[char]) -> String {
     let is_bidi = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut escaped = String::with_capacity(text.len());

@@ -29,8 +29,9 @@ impl Counter {
     }
 }
 
-/// One worker's counters for one port. Once no frame is in flight, the sums over all ports and workers balance: received (including frames
-/// from heddle's host stack) + copies + segments = transmitted + punted + drops.
+/// One worker's counters for one port. Once no frame is in flight, the sums over all ports and
+/// workers balance: received (including frames from heddle's host stack) + copies + segments =
+/// transmitted + punted + drops.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct PortCounters {

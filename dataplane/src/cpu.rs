@@ -35,8 +35,8 @@ pub struct Scheduling {
 impl Scheduling {
     /// Real-time priority, for short work that must not wait.
     pub const URGENT: Self = Self { policy: libc::SCHED_FIFO, priority: 1 };
-    /// One real-time priority above [`Self::URGENT`], for the control thread, which must preempt and demote urgent threads that never
-    /// sleep.
+    /// One real-time priority above [`Self::URGENT`], for the control thread, which must preempt
+    /// and demote urgent threads that never sleep.
     pub const FIRST: Self = Self { policy: libc::SCHED_FIFO, priority: 2 };
 
     /// Applies this policy to the calling thread, and returns the previous one. Has no effect
@@ -46,7 +46,8 @@ impl Scheduling {
         let (mut old_param, mut new_param): (sched_param, sched_param) =
             unsafe { std::mem::zeroed() };
         new_param.sched_priority = self.priority;
-        // SAFETY: zero is the calling thread; the kernel writes and reads one `sched_param` each, which outlive the calls.
+        // SAFETY: zero is the calling thread; the kernel writes and reads one `sched_param` each,
+        // which outlive the calls.
         let policy = unsafe {
             let policy = libc::sched_getscheduler(0);
             libc::sched_getparam(0, &raw mut old_param);
@@ -57,10 +58,12 @@ impl Scheduling {
     }
 }
 
-/// Sets the calling thread's scheduling policy if it is `old`, and returns whether it did. The nice value is kept.
+/// Sets the calling thread's scheduling policy if it is `old`, and returns whether it did. The nice
+/// value is kept.
 #[cold]
 pub(crate) fn replace_policy(old: c_int, new: c_int) -> bool {
-    // SAFETY: all zeroes are valid for this plain C struct, which the kernel only reads during the call.
+    // SAFETY: all zeroes are valid for this plain C struct, which the kernel only reads during the
+    // call.
     unsafe {
         let parameters: sched_param = std::mem::zeroed();
         libc::sched_getscheduler(0) == old && libc::sched_setscheduler(0, new, &parameters) == 0

@@ -20,10 +20,12 @@ impl Reason {
     /// The maximum number of drop reasons, of the worker loop and the pipeline together.
     pub const COUNT: usize = 96;
 
-    /// The first reason number of the forwarding pipeline. Lower numbers belong to the worker loop and the ports.
+    /// The first reason number of the forwarding pipeline. Lower numbers belong to the worker loop
+    /// and the ports.
     pub const FIRST_OF_PIPELINE: u8 = 16;
 
-    /// The drop reason with this number. Numbers from [`Reason::COUNT`] on are clamped to the last reason.
+    /// The drop reason with this number. Numbers from [`Reason::COUNT`] on are clamped to the last
+    /// reason.
     pub const fn new(number: u8) -> Self {
         Self(if number < LAST_REASON { number } else { LAST_REASON })
     }
@@ -38,7 +40,8 @@ impl Reason {
 const LAST_REASON: u8 = 95;
 const _: () = assert!(LAST_REASON as usize + 1 == Reason::COUNT);
 
-/// Declares drop reasons as constants, numbered upwards from `$first`, and a table `$table` of their names and descriptions.
+/// Declares drop reasons as constants, numbered upwards from `$first`, and a table `$table` of
+/// their names and descriptions.
 #[macro_export]
 macro_rules! drop_reasons {
     ($first:expr, $(#[$meta:meta])* $table:ident, $($name:ident = $symbol:literal, $sentence:literal;)*) => {

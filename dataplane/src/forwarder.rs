@@ -13,7 +13,8 @@ use crate::port::Port;
 use crate::port::af_xdp::{self, AfXdp, Claim, ClaimError, Driven, Umem};
 use crate::time::Nanos;
 
-/// The number of frames in each AF_XDP fill ring: the same as the switch uses when it has few ports.
+/// The number of frames in each AF_XDP fill ring: the same as the switch uses when it has few
+/// ports.
 const FILL_FRAMES: u32 = 1024;
 
 /// The packet memory's size: enough buffers for the fill rings, the transmit rings and one batch.
@@ -59,8 +60,8 @@ struct Side {
 }
 
 impl Forwarder {
-    /// Attaches XDP programs that redirect all frames of two devices in the calling thread's namespace. They stay
-    /// attached until [`Forwarder::close`].
+    /// Attaches XDP programs that redirect all frames of two devices in the calling thread's
+    /// namespace. They stay attached until [`Forwarder::close`].
     pub fn open(pins: &Pins, devices: [&str; 2]) -> Result<Self, ForwarderError> {
         let pool = Arena::create(BUFFER_COUNTS)?.remove(0);
         let umem = Umem::register(Arc::new(Ledger::new(Arc::clone(pool.arena()))))?;

@@ -24,7 +24,8 @@
 //! | `sigsys.rs` | the SIGSYS handler | it is async-signal-safe |
 //! | `alloc.rs` | counts allocations | it delegates every call to the system allocator |
 //!
-//! This crate is meant for other programs too: implement [`pipeline::Pipeline`], and run it on [`port`]s in [`worker`]s. [`flows`] and [`columns`] are only for heddle.
+//! This crate is meant for other programs too: implement [`pipeline::Pipeline`], and run it on
+//! [`port`]s in [`worker`]s. [`flows`] and [`columns`] are only for heddle.
 #![deny(unsafe_code)]
 
 pub mod aead;

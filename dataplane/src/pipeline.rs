@@ -14,7 +14,8 @@ use crate::wire::gso::Segmentation;
 pub struct Egress {
     /// The egress port.
     pub port: PortId,
-    /// The layer 2 segment in which the forwarding decision was made. Egress processing rechecks that the port is a member of it.
+    /// The layer 2 segment in which the forwarding decision was made. Egress processing rechecks
+    /// that the port is a member of it.
     pub segment: SegmentId,
 }
 
@@ -35,9 +36,11 @@ pub enum Verdict {
     Forward(Egress),
     /// Replicate to the ports of a segment that [`Pipeline::copy`] returns.
     Flood(SegmentId, List),
-    /// Transmit a reply on the ingress port: the pipeline has rewritten the packet in place into its own response.
+    /// Transmit a reply on the ingress port: the pipeline has rewritten the packet in place into
+    /// its own response.
     Reply(Egress),
-    /// Pass the packet to heddle's internal IP stack, through that stack's port in the packet's network.
+    /// Pass the packet to heddle's internal IP stack, through that stack's port in the packet's
+    /// network.
     Punt(PortId),
     /// Pass to another worker, which runs the pipeline from the start.
     Handoff(WorkerId),
@@ -57,7 +60,8 @@ pub struct Emitted {
     pub packets: usize,
     /// The total length of the ready packets before encapsulation, in bytes.
     pub bytes: u64,
-    /// The verdict with which the first remaining packet was rejected, if any. The packets after it are unchanged.
+    /// The verdict with which the first remaining packet was rejected, if any. The packets after it
+    /// are unchanged.
     pub refused: Option<Verdict>,
 }
 
@@ -103,18 +107,21 @@ impl Trace for Traced {
 /// The forwarding logic of a switch, one instance per worker. No method blocks, allocates or reads
 /// a clock.
 pub trait Pipeline {
-    /// Whether the pipeline can split and decrypt GRO-coalesced datagrams with [`open_batches`](Self::open_batches).
+    /// Whether the pipeline can split and decrypt GRO-coalesced datagrams with
+    /// [`open_batches`](Self::open_batches).
     const OPENS_BATCHES: bool = false;
 
-    /// Called before each batch with the current time. The pipeline switches to the newest forwarding tables here.
+    /// Called before each batch with the current time. The pipeline switches to the newest
+    /// forwarding tables here.
     fn begin(&mut self, now: Nanos);
 
     /// Whether batches must be processed with [`Traced`].
     fn tracing(&self) -> bool;
 
-    /// Splits each [GRO batch](crate::port::udp::Batch) received on the underlay into its datagrams, and moves all packets to `opened` in
-    /// order. It may also decrypt packets and merge TCP segments, which then have their tunnel as the ingress port. Dropped datagrams are
-    /// freed and reported to `dropped`. It is not called while tracing.
+    /// Splits each [GRO batch](crate::port::udp::Batch) received on the underlay into its
+    /// datagrams, and moves all packets to `opened` in order. It may also decrypt packets and merge
+    /// TCP segments, which then have their tunnel as the ingress port. Dropped datagrams are freed
+    /// and reported to `dropped`. It is not called while tracing.
     fn open_batches(
         &mut self,
         received: &mut Vec<Packet>,
@@ -125,22 +132,25 @@ pub trait Pipeline {
         opened.append(received);
     }
 
-    /// Appends one verdict for each packet of `part`, a chunk of the batch that fits the L1 cache. GSO packets are not segmented first. A
-    /// first pass parses, hashes and prefetches table rows; a second pass decides.
+    /// Appends one verdict for each packet of `part`, a chunk of the batch that fits the L1 cache.
+    /// GSO packets are not segmented first. A first pass parses, hashes and prefetches table rows;
+    /// a second pass decides.
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>);
 
     /// Applies egress processing to one packet, copy or segment. The only verdict that it returns
     /// is a drop.
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step;
 
-    /// Applies [egress processing](Self::emit) to consecutive packets with the same egress, while tracing is off.
+    /// Applies [egress processing](Self::emit) to consecutive packets with the same egress, while
+    /// tracing is off.
     fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
     }
 
-    /// Encapsulates the segments of a GSO packet for a tunnel, starting at segment `first`, and writes them into the empty packet `batch`
-    /// as one [UDP GSO batch](crate::port::udp::Batch). Returns the number of segments written. The engine calls it again for the rest, or
-    /// segments them in software if it returns zero. It is not called while tracing.
+    /// Encapsulates the segments of a GSO packet for a tunnel, starting at segment `first`, and
+    /// writes them into the empty packet `batch` as one [UDP GSO batch](crate::port::udp::Batch).
+    /// Returns the number of segments written. The engine calls it again for the rest, or segments
+    /// them in software if it returns zero. It is not called while tracing.
     fn emit_segments(
         &mut self,
         _egress: Egress,
@@ -152,19 +162,21 @@ pub trait Pipeline {
         0
     }
 
-    /// A hook for tunnel packets between egress processing and transmission. heddle's own pipeline does not use it.
+    /// A hook for tunnel packets between egress processing and transmission. heddle's own pipeline
+    /// does not use it.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
     /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
-    /// Whether a reply direction was offloaded to the kernel since the last call. Workers never see those replies, so the worker counts
-    /// this as request/response traffic instead.
+    /// Whether a reply direction was offloaded to the kernel since the last call. Workers never see
+    /// those replies, so the worker counts this as request/response traffic instead.
     fn take_bypassed_reply(&mut self) -> bool {
         false
     }
 
-    /// When the packets that the pipeline has deferred, such as out-of-order IP fragments, must be processed again.
+    /// When the packets that the pipeline has deferred, such as out-of-order IP fragments, must be
+    /// processed again.
     fn held_until(&self) -> Nanos {
         Nanos(0)
     }
@@ -172,15 +184,18 @@ pub trait Pipeline {
     /// Called before deferred packets pass through the pipeline again.
     fn release_held(&mut self) {}
 
-    /// Notifies the pipeline that the engine dropped a packet after its verdict or `emit`, because no queue or memory was available.
+    /// Notifies the pipeline that the engine dropped a packet after its verdict or `emit`, because
+    /// no queue or memory was available.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}
 
     /// The number of entries in a flood list.
     fn copies(&self, flood: (SegmentId, List)) -> usize;
 
-    /// The egress for entry `index` of a flood list, or `None` if `packet` must not be copied there.
+    /// The egress for entry `index` of a flood list, or `None` if `packet` must not be copied
+    /// there.
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress>;
 
-    /// Runs `wait` in an RCU quiescent state: the worker uses no tables meanwhile, and no grace period waits for it.
+    /// Runs `wait` in an RCU quiescent state: the worker uses no tables meanwhile, and no grace
+    /// period waits for it.
     fn offline<R>(&mut self, wait: impl FnOnce() -> R) -> R;
 }

@@ -34,7 +34,8 @@ pub fn ticks(count: u64) -> Duration {
 /// Numeric fields of `/proc/PID/stat`, by their numbers in proc_pid_stat(5).
 fn stat_fields<const N: usize>(pid: u32, numbers: [usize; N]) -> Option<[Option<u64>; N]> {
     let proc_stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Split at the last parenthesis, because the process name before it may contain any character. Field 3 comes next.
+    // Split at the last parenthesis, because the process name before it may contain any character.
+    // Field 3 comes next.
     let fields: Vec<&str> = proc_stat.rsplit_once(')')?.1.split_whitespace().collect();
     Some(numbers.map(|number| fields.get(number - 3)?.parse().ok()))
 }

@@ -13,13 +13,13 @@
 //!
 //! Required orderings:
 //!
-//! - In `Subscriber::adopt_latest`, the report comes after the last use of the old snapshot, and it is
-//!   the number that was kept beside the snapshot taken. Were it the newest generation, control
+//! - In `Subscriber::adopt_latest`, the report comes after the last use of the old snapshot, and it
+//!   is the number that was kept beside the snapshot taken. Were it the newest generation, control
 //!   could hand out a port number again by which the worker still forwards.
-//! - In `Subscriber::go_online`, the worker reports that it is online before the generation is read, with a
-//!   fence between; in [`Publication::quiesced`], the generation was published before the reports
-//!   are read, with a fence between. Swapped on either side, a worker may come back with an old
-//!   generation at the moment in which control finds it offline.
+//! - In `Subscriber::go_online`, the worker reports that it is online before the generation is
+//!   read, with a fence between; in [`Publication::quiesced`], the generation was published before
+//!   the reports are read, with a fence between. Swapped on either side, a worker may come back
+//!   with an old generation at the moment in which control finds it offline.
 //!
 //! Workers hold an `Arc` each, but the control thread always has the last reference: it keeps a
 //! snapshot in `retired` until the count is one, so a worker never frees a large table.
@@ -52,7 +52,8 @@ impl Generation {
     }
 }
 
-/// The generation that a worker announces while it uses no snapshot. It exceeds all real generations, so no grace period waits for it.
+/// The generation that a worker announces while it uses no snapshot. It exceeds all real
+/// generations, so no grace period waits for it.
 const OFFLINE: u64 = u64::MAX;
 
 /// Why a worker could not subscribe.
@@ -134,24 +135,28 @@ impl<T> Publication<T> {
         self.shared.lock().current.clone()
     }
 
-    /// Whether the grace period of `generation` has ended: every worker has reported that generation or a newer one, or is offline. No
-    /// worker then uses anything that `generation` made unreachable.
+    /// Whether the grace period of `generation` has ended: every worker has reported that
+    /// generation or a newer one, or is offline. No worker then uses anything that `generation`
+    /// made unreachable.
     pub fn quiesced(&self, generation: Generation) -> bool {
-        // The fence orders the store of the new generation before the loads of the workers' generations: see the module documentation.
+        // The fence orders the store of the new generation before the loads of the workers'
+        // generations: see the module documentation.
         fence(Ordering::SeqCst);
         self.shared.generations.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
     }
 
-    /// Frees the retired snapshots that no worker refers to, and returns how many remain. Each worker holds at most one, until it finishes
-    /// its batch or wakes up.
+    /// Frees the retired snapshots that no worker refers to, and returns how many remain. Each
+    /// worker holds at most one, until it finishes its batch or wakes up.
     pub fn collect(&self) -> usize {
         let mut snapshots = self.shared.lock();
-        // Workers clone only the current snapshot, so a retired snapshot's reference count cannot rise again from one.
+        // Workers clone only the current snapshot, so a retired snapshot's reference count cannot
+        // rise again from one.
         let unused_snapshots: Vec<_> =
             snapshots.retired.extract_if(.., |old| Arc::strong_count(old) == 1).collect();
         let still_in_use = snapshots.retired.len();
         drop(snapshots);
-        // Free the snapshots after unlocking the mutex, so that a worker that needs the mutex does not wait for that.
+        // Free the snapshots after unlocking the mutex, so that a worker that needs the mutex does
+        // not wait for that.
         drop(unused_snapshots);
         still_in_use
     }
@@ -229,16 +234,19 @@ impl<T> Subscriber<T> {
         Generation(self.generation)
     }
 
-    /// Whether a newer snapshot generation is available. A worker must check this once more just before it sleeps.
+    /// Whether a newer snapshot generation is available. A worker must check this once more just
+    /// before it sleeps.
     #[inline(always)]
     pub fn is_stale(&self) -> bool {
         self.shared.generation.load(Ordering::Acquire) != self.generation
     }
 
-    /// Runs `sleep` in a quiescent state, so that no grace period waits for this worker, and then adopts the newest snapshot. The
-    /// mutable borrow keeps `sleep` from using the snapshot. Like [`Subscriber::refresh`], call it only between batches.
+    /// Runs `sleep` in a quiescent state, so that no grace period waits for this worker, and then
+    /// adopts the newest snapshot. The mutable borrow keeps `sleep` from using the snapshot. Like
+    /// [`Subscriber::refresh`], call it only between batches.
     pub fn offline<R>(&mut self, sleep: impl FnOnce() -> R) -> R {
-        // This release store orders the worker's reads of shared tables before the control thread can see the worker as offline.
+        // This release store orders the worker's reads of shared tables before the control thread
+        // can see the worker as offline.
         self.report_generation(OFFLINE);
         let result = sleep();
         self.go_online();
@@ -254,8 +262,9 @@ impl<T> Subscriber<T> {
         self.report_generation(self.generation);
     }
 
-    /// Leaves the RCU quiescent state. The worker first reports the generation that it last used. Then either the control thread sees that
-    /// report and waits for the worker, or the worker's next refresh sees the new snapshot.
+    /// Leaves the RCU quiescent state. The worker first reports the generation that it last used.
+    /// Then either the control thread sees that report and waits for the worker, or the worker's
+    /// next refresh sees the new snapshot.
     fn go_online(&mut self) {
         self.report_generation(self.generation);
         fence(Ordering::SeqCst);

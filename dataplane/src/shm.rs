@@ -2,8 +2,8 @@
 //! again in a hot restart, or in a tmpfs file or a pinned BPF array, which outlive the process.
 //!
 //! The first page is a header that describes the contents. The lines follow, initially zero, and
-//! cost memory only once read or written. They hold indices, never pointers. A memfd is sealed against
-//! resizing, and only its owner can open a tmpfs file, so that no mapping loses its pages.
+//! cost memory only once read or written. They hold indices, never pointers. A memfd is sealed
+//! against resizing, and only its owner can open a tmpfs file, so that no mapping loses its pages.
 //!
 //! The table on top defines which thread writes which line. The words are atomic, so a process that
 //! breaks those rules causes wrong values but no undefined behaviour.
@@ -20,7 +20,8 @@ use crate::sync::AtomicU64;
 /// The size of a huge page in bytes, on x86-64 and on arm64 with 4 KiB pages.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The number of cache lines in [`SharedLines::usage_map`]. It is small under loom, which models every atomic word.
+/// The number of cache lines in [`SharedLines::usage_map`]. It is small under loom, which models
+/// every atomic word.
 const USAGE_MAP_LINES: usize = if cfg!(loom) { 1 } else { 32 };
 
 /// One cache line: eight words, in the host's byte order.
@@ -28,7 +29,8 @@ const USAGE_MAP_LINES: usize = if cfg!(loom) { 1 } else { 32 };
 #[repr(C, align(64))]
 pub struct Line(pub [AtomicU64; 8]);
 
-/// Identifies the format of a shared table. A new process checks it before using a table that it has inherited.
+/// Identifies the format of a shared table. A new process checks it before using a table that it
+/// has inherited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
     /// The table's 8-byte name.
@@ -86,8 +88,8 @@ impl SharedLines {
         }
     }
 
-    /// Spare cache lines in the header, in which a table can record which of its parts it has used. Scanning the unused
-    /// parts would make their pages resident.
+    /// Spare cache lines in the header, in which a table can record which of its parts it has used.
+    /// Scanning the unused parts would make their pages resident.
     #[inline]
     pub fn usage_map(&self) -> &[Line] {
         match &self.backing {
@@ -158,7 +160,8 @@ mod tests {
     fn shared_memory_pages_are_allocated_only_when_touched() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1 << 24).unwrap();
         assert_eq!(std::ptr::from_ref(&lines[0]).addr() % 64, 0);
-        // `st_blocks` is in units of 512 bytes. Allow 2 MiB, since the header may be backed by a huge page.
+        // `st_blocks` is in units of 512 bytes. Allow 2 MiB, since the header may be backed by a
+        // huge page.
         assert!(fstat(lines.fd().unwrap()).unwrap().st_blocks <= (2 << 20) / 512);
     }
 

@@ -36,7 +36,8 @@ pub fn install_handler() -> io::Result<()> {
     result
 }
 
-/// The SIGSYS handler. It must not allocate or lock, since the signal may have interrupted the allocator or a lock holder.
+/// The SIGSYS handler. It must not allocate or lock, since the signal may have interrupted the
+/// allocator or a lock holder.
 extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const c_void) {
     // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
     // is read.

@@ -170,7 +170,8 @@ mod loom_tests {
         }
     }
 
-    /// Consumes work items until `amount` have arrived, sleeping in between. A lost wake-up causes a deadlock, which loom reports.
+    /// Consumes work items until `amount` have arrived, sleeping in between. A lost wake-up causes
+    /// a deadlock, which loom reports.
     fn work_until(amount: u32, doorbell: &Doorbell<Event>, work: &AtomicU32) {
         while work.load(Ordering::Relaxed) < amount {
             let sleep_guard = doorbell.prepare();
@@ -183,7 +184,8 @@ mod loom_tests {
 
     fn check_wake_ups(producers: u32) {
         let mut model = loom::model::Builder::new();
-        // Bound the preemptions, since exploring all interleavings of two producers would take hours.
+        // Bound the preemptions, since exploring all interleavings of two producers would take
+        // hours.
         model.preemption_bound = Some(3);
         model.check(move || {
             let doorbell = Arc::new(Doorbell::new(Event::default()));

@@ -1,4 +1,5 @@
-//! The descriptors that systemd passes to a service: listening sockets, and the contents of its descriptor store (sd_listen_fds(3)).
+//! The descriptors that systemd passes to a service: listening sockets, and the contents of its
+//! descriptor store (sd_listen_fds(3)).
 #![allow(unsafe_code)]
 
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -12,7 +13,8 @@ use rustix::io::{FdFlags, fcntl_setfd};
 /// The first inherited descriptor (`SD_LISTEN_FDS_START`).
 const FIRST_FD: RawFd = 3;
 
-/// The first character of the name of each descriptor that heddle stores. The name of a socket unit cannot contain it.
+/// The first character of the name of each descriptor that heddle stores. The name of a socket unit
+/// cannot contain it.
 pub const STORED_PREFIX: char = '+';
 
 /// A duplicate of the inherited socket that listens at this path, if there is one. The original
@@ -20,7 +22,8 @@ pub const STORED_PREFIX: char = '+';
 pub fn listener(path: &Path) -> Option<OwnedFd> {
     let mut sockets = passed().into_iter().filter(|(name, _)| !name.starts_with(STORED_PREFIX));
     sockets.find_map(|(_, number)| {
-        // SAFETY: systemd passed it open, and this process closes only stored descriptors and those that it opened.
+        // SAFETY: systemd passed it open, and this process closes only stored descriptors and those
+        // that it opened.
         let inherited = unsafe { BorrowedFd::borrow_raw(number) };
         fcntl_setfd(inherited, FdFlags::CLOEXEC).ok()?;
         let listener = UnixListener::from(inherited.try_clone_to_owned().ok()?);
@@ -29,7 +32,8 @@ pub fn listener(path: &Path) -> Option<OwnedFd> {
     })
 }
 
-/// Takes the descriptors that earlier processes have stored, with their names. Only the first call returns any.
+/// Takes the descriptors that earlier processes have stored, with their names. Only the first call
+/// returns any.
 pub fn take_stored() -> Vec<(String, OwnedFd)> {
     static ARE_TAKEN: AtomicBool = AtomicBool::new(false);
     if ARE_TAKEN.swap(true, Ordering::Relaxed) {
@@ -45,7 +49,8 @@ pub fn take_stored() -> Vec<(String, OwnedFd)> {
     stored.filter_map(take).collect()
 }
 
-/// The name and number of each descriptor that systemd has passed to this process. A missing name is empty.
+/// The name and number of each descriptor that systemd has passed to this process. A missing name
+/// is empty.
 fn passed() -> Vec<(String, RawFd)> {
     let env_number = |name| env::var(name).ok()?.parse::<u32>().ok();
     let count =

@@ -1,5 +1,5 @@
-//! The atomics, `Arc` and `Mutex` that the lock-free code uses: the standard library's, or under `--cfg loom` those of the loom model
-//! checker.
+//! The atomics, `Arc` and `Mutex` that the lock-free code uses: the standard library's, or under
+//! `--cfg loom` those of the loom model checker.
 
 #[cfg(loom)]
 pub use loom::sync::{

@@ -12,7 +12,8 @@ pub(crate) fn pool(small: usize, runs: usize) -> Pool {
     Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
 }
 
-/// Builds a TCP/IPv4 GSO packet with 54 bytes of headers, and with addresses that no test host uses.
+/// Builds a TCP/IPv4 GSO packet with 54 bytes of headers, and with addresses that no test host
+/// uses.
 pub(crate) fn gso_packet(payload_len: usize, gso_size: u16) -> (Vec<u8>, Offload) {
     let (source, destination, mut frame) = ([192, 0, 2, 1], [192, 0, 2, 2], Vec::new());
     let payload: Vec<u8> = (0..=250).cycle().take(payload_len).collect();

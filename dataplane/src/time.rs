@@ -38,14 +38,15 @@ impl From<Nanos> for Duration {
     }
 }
 
-/// Coarse time for ageing, in seconds since the process's start. It wraps after 136 years; comparisons are valid across the wrap for times
-/// less than 68 years apart.
+/// Coarse time for ageing, in seconds since the process's start. It wraps after 136 years;
+/// comparisons are valid across the wrap for times less than 68 years apart.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 #[repr(transparent)]
 pub struct Tick(pub u32);
 
 impl Tick {
-    /// Seconds from this tick to `now`; zero if this tick is later, since two workers may read the clock at different times.
+    /// Seconds from this tick to `now`; zero if this tick is later, since two workers may read the
+    /// clock at different times.
     #[inline(always)]
     pub const fn age(self, now: Self) -> u32 {
         let elapsed = now.0.wrapping_sub(self.0);

@@ -101,8 +101,8 @@ proptest! {
     }
 }
 
-/// Covers every length up to 3,100 bytes, and lengths around the first carry out of the GCM counter's lowest byte. The text lies inside a
-/// larger buffer, to detect overruns.
+/// Covers every length up to 3,100 bytes, and lengths around the first carry out of the GCM
+/// counter's lowest byte. The text lies inside a larger buffer, to detect overruns.
 #[test]
 fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
     let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();

@@ -13,7 +13,8 @@
 //! | [`lab`] | namespaces, traffic, baselines and the scenarios of `heddle lab` |
 //! | [`compare`] | heddle against its baselines |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod cancel;

@@ -72,7 +72,8 @@ pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
 
 fn thread_directory(pid: u32, thread: &str) -> Option<PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-    // Open vSwitch appends a core and an ID to the names of its polling threads, as in `pmd-c01/id:9`.
+    // Open vSwitch appends a core and an ID to the names of its polling threads, as in
+    // `pmd-c01/id:9`.
     let is_match = |name: &str| name == thread || name.contains("/id:") && name.starts_with(thread);
     let has_name = |path: &PathBuf| {
         fs::read_to_string(path.join("comm")).is_ok_and(|name| is_match(name.trim_end()))

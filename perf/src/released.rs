@@ -1,5 +1,5 @@
-//! Aliases that keep the Rust paths of the first release working. Each names the item's current path,
-//! which new code should use. `tests/released` lists what has to stay.
+//! Aliases that keep the Rust paths of the first release working. Each names the item's current
+//! path, which new code should use. `tests/released` lists what has to stay.
 #![allow(missing_docs)]
 
 pub(crate) mod document {

@@ -27,8 +27,8 @@ impl Spread {
     }
 }
 
-/// Prints the median, and the range in parentheses unless all values are equal. The precision sets the
-/// decimals.
+/// Prints the median, and the range in parentheses unless all values are equal. The precision sets
+/// the decimals.
 impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { median, low, high } = self;
@@ -38,13 +38,14 @@ impl fmt::Display for Spread {
     }
 }
 
-/// The 95 % confidence interval of the median of independent values, from their order statistics. It assumes no
-/// distribution, and needs at least six values.
+/// The 95 % confidence interval of the median of independent values, from their order statistics.
+/// It assumes no distribution, and needs at least six values.
 pub(crate) fn median_interval(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_unstable_by(f64::total_cmp);
     let count = sorted.len();
-    // The number of values below the median is binomial. Logarithms keep 2^-count from underflowing.
+    // The number of values below the median is binomial. Logarithms keep 2^-count from
+    // underflowing.
     let (mut ln_probability, mut tail) = (count as f64 * 0.5_f64.ln(), 0.0);
     let tail_ranks = (0..count).take_while(|&below| {
         tail += ln_probability.exp();

@@ -2,7 +2,8 @@
 
 use std::thread::{self, ScopedJoinHandle};
 
-/// Waits for a thread and returns its result. If the thread panicked, resumes the panic on the calling thread.
+/// Waits for a thread and returns its result. If the thread panicked, resumes the panic on the
+/// calling thread.
 pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

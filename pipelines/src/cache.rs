@@ -1,7 +1,9 @@
-//! A worker's flow cache: repeats the slow path's decision for the later packets of a TCP or UDP flow that passes NAT or an ACL.
+//! A worker's flow cache: repeats the slow path's decision for the later packets of a TCP or UDP
+//! flow that passes NAT or an ACL.
 //!
-//! As for [offload](crate::offload), a [`Decision`] is a packet's headers before and after the slow path. It is repeated only while all
-//! that the slow path has read is unchanged, so results are the same with and without the cache:
+//! As for [offload](crate::offload), a [`Decision`] is a packet's headers before and after the slow
+//! path. It is repeated only while all that the slow path has read is unchanged, so results are the
+//! same with and without the cache:
 //!
 //! | the slow path reads | the cache |
 //! |---|---|
@@ -37,8 +39,8 @@ use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 use crate::{acl, egress, stateful};
 
-/// Whether the next packets from this ingress port should use the flow cache: they must be cacheable and pass NAT or an ACL, and the cache
-/// must not be paused.
+/// Whether the next packets from this ingress port should use the flow cache: they must be
+/// cacheable and pass NAT or an ACL, and the cache must not be paused.
 #[inline(always)]
 pub(crate) fn should_use_cache(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_cacheable_stage(state, from)
@@ -51,7 +53,8 @@ fn has_static_macs(from: &Origin<'_>) -> bool {
     !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
-/// Rewrites a packet as the slow path would and returns its egress, if its flow is cached and `accepts` approves that egress.
+/// Rewrites a packet as the slow path would and returns its egress, if its flow is cached and
+/// `accepts` approves that egress.
 #[inline(always)]
 pub(crate) fn forward_cached(
     state: &WorkerState,
@@ -66,7 +69,8 @@ pub(crate) fn forward_cached(
     })
 }
 
-/// Passes a packet that missed the cache through the slow path, and caches the forwarding decision if it can be repeated.
+/// Passes a packet that missed the cache through the slow path, and caches the forwarding decision
+/// if it can be repeated.
 #[inline(never)]
 pub(crate) fn decide_and_cache(
     state: &mut WorkerState,
@@ -92,7 +96,8 @@ pub(crate) fn decide_and_cache(
     decision
 }
 
-/// Applies the MTU check and the receiver's ACL ([`acl::deliver`]) to packets for one port, skipping both on a flow cache hit.
+/// Applies the MTU check and the receiver's ACL ([`acl::deliver`]) to packets for one port,
+/// skipping both on a flow cache hit.
 #[inline(never)]
 pub(crate) fn check_egress(
     state: &mut WorkerState,
@@ -144,7 +149,8 @@ fn confirm_hit(state: &WorkerState, outcome: &Outcome, is_received: bool, bytes:
     true
 }
 
-/// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the slow path rewrites it.
+/// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the
+/// slow path rewrites it.
 #[inline(never)]
 fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
@@ -157,7 +163,8 @@ fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     Segment::parse(DeviceId::NONE, packet.data()).filter(is_mid_connection)
 }
 
-/// Caches the forwarding decision after a cache miss. At most `allowed_misses` NAT lookups may have found no conntrack entry.
+/// Caches the forwarding decision after a cache miss. At most `allowed_misses` NAT lookups may have
+/// found no conntrack entry.
 #[inline(never)]
 fn cache_decision(
     state: &mut WorkerState,
@@ -172,7 +179,8 @@ fn cache_decision(
         .zip(witness(state.flow_reads.get(), 0));
     let outcome =
         witnesses.map(|(nat_witness, acl_witness)| Outcome { egress, nat_witness, acl_witness });
-    // A packet that has changed its connection's conntrack state is not typical of its flow, so it is not cached.
+    // A packet that has changed its connection's conntrack state is not typical of its flow, so it
+    // is not cached.
     if let Some(outcome) = outcome.filter(|outcome| is_conntrack_unchanged(state, outcome))
         && let Some(cache) = &mut state.cache
         && let Some(old_headers) = old_headers
@@ -183,12 +191,14 @@ fn cache_decision(
     }
 }
 
-/// The conntrack entry state that a cached decision depends on in one table; `None` if it depends on several entries.
+/// The conntrack entry state that a cached decision depends on in one table; `None` if it depends
+/// on several entries.
 fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> Option<Witness> {
     (count <= allowed_misses + u32::from(last_witness != Witness::NONE)).then_some(last_witness)
 }
 
-/// Whether a packet is bridged and its sender is not a backend. NAT's lookup of it as a reply then misses until the tables change.
+/// Whether a packet is bridged and its sender is not a backend. NAT's lookup of it as a reply then
+/// misses until the tables change.
 fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
     let source_listener = || {
         let headers = Headers::of(packet)?;

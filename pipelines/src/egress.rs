@@ -12,15 +12,15 @@ use crate::drops;
 use crate::packet::headers::layer4;
 use crate::tables::{Port, Role};
 
-/// Drops a frame if its egress port has left the segment, so that a reused port number cannot leak it into another
-/// network.
+/// Drops a frame if its egress port has left the segment, so that a reused port number cannot leak
+/// it into another network.
 #[inline(always)]
 pub fn confine(segment: SegmentId, egress: Egress) -> Step {
     if segment == egress.segment { Continue(()) } else { Break(Verdict::Drop(drops::STALE_EGRESS)) }
 }
 
-/// Drops a packet that exceeds the egress port's MTU; a GSO packet is measured by its segments. This catches flooded copies, since unicast
-/// packets were checked earlier.
+/// Drops a packet that exceeds the egress port's MTU; a GSO packet is measured by its segments.
+/// This catches flooded copies, since unicast packets were checked earlier.
 #[inline(always)]
 pub fn fit(port: &Port, egress: Egress, packet: &Packet) -> Step {
     let fits = fits(port, egress.segment, packet);
@@ -35,13 +35,15 @@ pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
         || each_segment_fits(room(port, segment, packet).bytes(), packet)
 }
 
-/// Whether a packet, or each of its GSO segments, fits `mtu`, which is the port's effective MTU from [`room`].
+/// Whether a packet, or each of its GSO segments, fits `mtu`, which is the port's effective MTU
+/// from [`room`].
 #[inline(always)]
 pub(crate) fn fits_mtu(mtu: u16, packet: &Packet) -> bool {
     packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)
 }
 
-/// The port's effective MTU for this packet. In a tunnel, inner VLAN tags reduce it, and it depends on whether the network is encrypted.
+/// The port's effective MTU for this packet. In a tunnel, inner VLAN tags reduce it, and it depends
+/// on whether the network is encrypted.
 pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let Role::Tunnel(tunnel) = &port.role else { return port.mtu };

@@ -1,9 +1,10 @@
 //! The fast path: bridges runs of ordinary unicast IP frames, one step at a time for the whole run.
 //!
-//! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads. Each step returns how many
-//! packets, from the first on, it has accepted. No step drops, learns or answers, and only the last one
-//! changes a packet, so the first packet that is not accepted takes the [slow path](crate::walk) as if there
-//! were no fast path. A step repeats its lookups only when a frame's addresses differ from the previous one's.
+//! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads.
+//! Each step returns how many packets, from the first on, it has accepted. No step drops, learns or
+//! answers, and only the last one changes a packet, so the first packet that is not accepted takes
+//! the [slow path](crate::walk) as if there were no fast path. A step repeats its lookups only when
+//! a frame's addresses differ from the previous one's.
 
 use std::net::IpAddr;
 
@@ -49,15 +50,17 @@ impl Sender {
     const NONE: Self = Self { mac_key: Key::NONE, address: Address::UNSPECIFIED };
 }
 
-/// How many packets at the start of a run the fast path has parsed, and how many it has given a verdict.
+/// How many packets at the start of a run the fast path has parsed, and how many it has given a
+/// verdict.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
     pub(crate) parsed_count: usize,
     pub(crate) decided_count: usize,
 }
 
-/// Appends the fast path's verdicts for the leading packets that share the ingress context `from`. `frames` is scratch space. `confirm` is
-/// the caller's final check: it gets the unchanged packets with their verdicts, and returns how many it accepts.
+/// Appends the fast path's verdicts for the leading packets that share the ingress context `from`.
+/// `frames` is scratch space. `confirm` is the caller's final check: it gets the unchanged packets
+/// with their verdicts, and returns how many it accepts.
 #[inline(always)]
 pub(crate) fn decide_batch(
     state: &WorkerState,
@@ -107,7 +110,8 @@ fn parse_leading(
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
             if was_sealed || !from.sealed =>
         {
-            // A separate loop is compiled for each IP version, so that the header offsets are constants.
+            // A separate loop is compiled for each IP version, so that the header offsets are
+            // constants.
             let port = underlay.port;
             match underlay.address {
                 IpAddr::V4(local) => parse(state, from, filter, packets, frames, move |packet| {
@@ -122,8 +126,9 @@ fn parse_leading(
     }
 }
 
-/// Parses the leading frames that are eligible for the fast path: untagged unicast IP without options, not for the gateway, and needing no
-/// stateful stage. TCP SYNs are not eligible, since their MSS may have to be clamped.
+/// Parses the leading frames that are eligible for the fast path: untagged unicast IP without
+/// options, not for the gateway, and needing no stateful stage. TCP SYNs are not eligible, since
+/// their MSS may have to be clamped.
 #[inline(never)]
 fn parse(
     state: &WorkerState,
@@ -182,13 +187,15 @@ fn parse_ip(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
         Some((parse_plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
     } else {
         let (ip, transport) = split_header::<ipv6::Header>(packet)?;
-        // Rejects an IPv4-mapped IPv6 source, which anti-spoofing would mistake for the IPv4 address.
+        // Rejects an IPv4-mapped IPv6 source, which anti-spoofing would mistake for the IPv4
+        // address.
         let address = Some(Address::v6(ip.source_address)).filter(|address| !address.is_v4())?;
         Some((parse_plain_ipv6(frame, ethertype)?, address, transport))
     }
 }
 
-/// The inner frame of a VXLAN packet with the expected outer source address and VNI; `None` if decapsulation needs the slow path.
+/// The inner frame of a VXLAN packet with the expected outer source address and VNI; `None` if
+/// decapsulation needs the slow path.
 #[inline(always)]
 fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -> Option<&[u8]> {
     if packet.offload.checksum == Checksum::Partial {
@@ -203,8 +210,8 @@ fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -
     packet.data().get(outer.len.into()..).filter(|inner| inner.len() == usize::from(outer.inner))
 }
 
-/// Prefetches the FDB buckets of all frames, so that their cache misses overlap. Skipping this for 1,000 learned addresses gains nothing
-/// with warm caches, and costs 47 % with cold ones.
+/// Prefetches the FDB buckets of all frames, so that their cache misses overlap. Skipping this for
+/// 1,000 learned addresses gains nothing with warm caches, and costs 47 % with cold ones.
 fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[Frame]) {
     if from.port.learns {
         let fdb = state.fdb.view();
@@ -228,7 +235,8 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     }
     if from.outer > 0 {
         frames = take_while_sender(frames, |sender| {
-            // NAT reserves this source MAC address for packets that peers relay, even if a remote endpoint is configured with it.
+            // NAT reserves this source MAC address for packets that peers relay, even if a remote
+            // endpoint is configured with it.
             sender.mac_key.mac_word() != RELAY_MAC.to_u64()
                 && decap::is_peer_endpoint(tables, from, sender.mac_key, Some(sender.address))
         });
@@ -243,8 +251,8 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     frames.len()
 }
 
-/// The leading frames whose sender passes `accepts`. An inner loop over equal senders saves 6 instructions per frame of one sender, and costs
-/// 10 if senders alternate.
+/// The leading frames whose sender passes `accepts`. An inner loop over equal senders saves 6
+/// instructions per frame of one sender, and costs 10 if senders alternate.
 #[inline(never)]
 fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
     let mut previous = &Sender::NONE;
@@ -254,8 +262,9 @@ fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[F
     &frames[..refused_index.unwrap_or(frames.len())]
 }
 
-/// Appends a verdict for each leading frame whose destination is known, reachable and within the MTU. Returns their number.
-/// A separate test for addresses that are missing from the static FDB would save 9 instructions per learned address, at most 6 % of the time.
+/// Appends a verdict for each leading frame whose destination is known, reachable and within the
+/// MTU. Returns their number. A separate test for addresses that are missing from the static FDB
+/// would save 9 instructions per learned address, at most 6 % of the time.
 #[inline(never)]
 fn push_verdicts(
     state: &WorkerState,
@@ -309,6 +318,7 @@ fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {
     }
 }
 
-/// A static FDB up to this size stays in the second-level cache. With 1,000 remotes, prefetching makes encapsulation 3 % slower, and
-/// prefetching the senders' buckets makes decapsulation 0 to 13 % faster.
+/// A static FDB up to this size stays in the second-level cache. With 1,000 remotes, prefetching
+/// makes encapsulation 3 % slower, and prefetching the senders' buckets makes decapsulation 0 to 13
+/// % faster.
 const MAX_MACS_IN_CPU_CACHE: usize = 4096;

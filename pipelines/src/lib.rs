@@ -1,6 +1,7 @@
 //! heddle's forwarding decisions: the packet pipeline ([`walk`]), its stages, and their tables.
 //!
-//! Nothing here does I/O, reads a clock, draws a random number, allocates per packet, locks or logs.
+//! Nothing here does I/O, reads a clock, draws a random number, allocates per packet, locks or
+//! logs.
 //!
 //! Start at [`walk`]. Each module imports only from those below it:
 //!
@@ -25,7 +26,8 @@
 //! | [`packet`] | parsing, header access and rewriting |
 //! | [`drops`] | drop reasons and their hints |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod acl;

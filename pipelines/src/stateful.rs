@@ -1,5 +1,6 @@
-//! The stages that read more of a packet than its addresses: its ports, or connection state. Each declares here which packets those are,
-//! which determines the packets that may bypass the [full pipeline](crate::walk).
+//! The stages that read more of a packet than its addresses: its ports, or connection state. Each
+//! declares here which packets those are, which determines the packets that may bypass the [full
+//! pipeline](crate::walk).
 //!
 //! | shortcut | takes | asks |
 //! |---|---|---|
@@ -8,8 +9,9 @@
 //! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`] |
 //! | service flow | two addresses whose packets only NAT reads | [`prevents_service_flows`] |
 //!
-//! A declaration may include packets that its stage leaves alone, which only costs time. A *bridged* packet is unicast
-//! IP for another MAC address than the gateway's. The receiver's ACL applies after the fast path and the cache.
+//! A declaration may include packets that its stage leaves alone, which only costs time. A
+//! *bridged* packet is unicast IP for another MAC address than the gateway's. The receiver's ACL
+//! applies after the fast path and the cache.
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::{Kind, Layers};
@@ -27,17 +29,21 @@ use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
 use crate::tables::{Features, Role, Tables};
 
-/// Declares which packets a stateful pipeline stage inspects. Those must not bypass the stage by the fast path or offload.
+/// Declares which packets a stateful pipeline stage inspects. Those must not bypass the stage by
+/// the fast path or offload.
 struct Stage {
-    /// A coarse filter for the bridged packets of one ingress port and segment: the stage ignores all that it does not select.
+    /// A coarse filter for the bridged packets of one ingress port and segment: the stage ignores
+    /// all that it does not select.
     prefilter: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
     /// Whether the stage reads a particular packet that has passed `selection`.
     inspects_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
     /// Whether the stage reads any packet between two addresses, bridged or routed.
     inspects_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
-    /// Whether the stage inspects traffic between two addresses in ways that a [service flow](dataplane::flows::ServiceFlow) cannot repeat.
+    /// Whether the stage inspects traffic between two addresses in ways that a [service
+    /// flow](dataplane::flows::ServiceFlow) cannot repeat.
     prevents_service_flows: fn(&WorkerState, &Tables, &AddressPair) -> bool,
-    /// Whether the flow cache may skip the stage, because a [`Witness`](crate::tables::conntrack::Witness) can revalidate its lookups.
+    /// Whether the flow cache may skip the stage, because a
+    /// [`Witness`](crate::tables::conntrack::Witness) can revalidate its lookups.
     is_cacheable: bool,
 }
 
@@ -46,8 +52,9 @@ const STAGES: [Stage; 5] = [INTERCEPT_STAGE, HOST_STAGE, ACL_STAGE, NAT_STAGE, R
 static DHCP_PORTS: PortFilter = PortFilter::of(&guest::PORTS);
 const NOT_FORWARDING: Features = Features::STANDBY.or(Features::BLOCKED);
 
-/// The [`intercept`](crate::bridge::intercept) step inspects DHCP from and to guests, and every packet of a port that does not forward.
-/// DHCP replies come from trunks and host ports, which take neither the fast path nor the cache.
+/// The [`intercept`](crate::bridge::intercept) step inspects DHCP from and to guests, and every
+/// packet of a port that does not forward. DHCP replies come from trunks and host ports, which take
+/// neither the fast path nor the cache.
 const INTERCEPT_STAGE: Stage = Stage {
     prefilter: |_, from| {
         if !from.port.bars.has(Features::GUEST.or(NOT_FORWARDING)) {
@@ -68,8 +75,9 @@ const INTERCEPT_STAGE: Stage = Stage {
     is_cacheable: false,
 };
 
-/// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
-/// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
+/// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel,
+/// packets for heddle's reserved ports at the gateway's and the peers' addresses, and packets that
+/// need SNAT towards the kernel.
 const HOST_STAGE: Stage = Stage {
     prefilter: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     inspects_packet: |_, _, _| true,
@@ -101,8 +109,9 @@ const ACL_STAGE: Stage = Stage {
     is_cacheable: true,
 };
 
-/// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are recognised by the backend
-/// ports in conntrack, since a connection can outlive its backend's configuration.
+/// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments.
+/// Replies are recognised by the backend ports in conntrack, since a connection can outlive its
+/// backend's configuration.
 const NAT_STAGE: Stage = Stage {
     prefilter: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
@@ -138,8 +147,9 @@ const NAT_STAGE: Stage = Stage {
     is_cacheable: true,
 };
 
-/// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in conntrack's filter of tracked
-/// addresses, which also holds SNATed endpoints and backends without a VIP.
+/// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in
+/// conntrack's filter of tracked addresses, which also holds SNATed endpoints and backends without
+/// a VIP.
 const RETURN_PATH_STAGE: Stage = Stage {
     prefilter: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
@@ -153,7 +163,8 @@ const RETURN_PATH_STAGE: Stage = Stage {
         let from = tables.port(from);
         let [is_from_client, is_to_client] =
             addresses.map(|address| connections.has_return_path(address, state.tick));
-        // Only a host's kernel sends requests that need a return path, and replies to them never come from the local kernel.
+        // Only a host's kernel sends requests that need a return path, and replies to them never
+        // come from the local kernel.
         let is_from_host = from.bars.is_host_port();
         is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
             || is_to_client && !is_from_host
@@ -169,7 +180,8 @@ const RETURN_PATH_STAGE: Stage = Stage {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection<'a> {
     None,
-    /// Selects unfragmented TCP and UDP packets whose ports match these filters, and all other kinds of packet.
+    /// Selects unfragmented TCP and UDP packets whose ports match these filters, and all other
+    /// kinds of packet.
     Some(Ports<'a>),
     All,
 }
@@ -238,7 +250,8 @@ pub(crate) fn uncacheable_stage_reads(
     })
 }
 
-/// A counter that invalidates the flow cache. It changes when conntrack makes [`uncacheable_stage_reads`] true for more packets.
+/// A counter that invalidates the flow cache. It changes when conntrack makes
+/// [`uncacheable_stage_reads`] true for more packets.
 #[inline(always)]
 pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
     let connections = &state.connections;
@@ -249,12 +262,14 @@ pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
     }
 }
 
-/// Whether any stage reads the ports of the packets between two addresses, or tracks their connections.
+/// Whether any stage reads the ports of the packets between two addresses, or tracks their
+/// connections.
 pub(crate) fn inspects_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
     STAGES.iter().any(|stage| (stage.inspects_pair)(state, tables, pair))
 }
 
-/// Whether a stage prevents service flows between two addresses, so that each connection must be offloaded separately.
+/// Whether a stage prevents service flows between two addresses, so that each connection must be
+/// offloaded separately.
 pub(crate) fn prevents_service_flows(
     state: &WorkerState,
     tables: &Tables,

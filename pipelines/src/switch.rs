@@ -1,5 +1,5 @@
-//! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and forwarding passes over a batch, with one worker's state
-//! and table snapshot.
+//! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and forwarding
+//! passes over a batch, with one worker's state and table snapshot.
 
 use std::ops::ControlFlow;
 
@@ -25,7 +25,8 @@ use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
-/// The result of decrypting a batch: the leading cleartext packets and, if one failed, its verdict and the remaining packets.
+/// The result of decrypting a batch: the leading cleartext packets and, if one failed, its verdict
+/// and the remaining packets.
 type DecryptedRun<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 
 type SharedConntrackTable = std::sync::Arc<conntrack::Table>;
@@ -36,8 +37,8 @@ pub struct Switch {
     tables: Subscriber<Tables>,
     installer: Option<Box<Installer>>,
     scratch: Box<[fast_path::Frame]>,
-    /// How many packets go to the slow path after the fast path next rejects one. It doubles with each consecutive rejection, so that
-    /// slow-path traffic is still processed in long runs.
+    /// How many packets go to the slow path after the fast path next rejects one. It doubles with
+    /// each consecutive rejection, so that slow-path traffic is still processed in long runs.
     slow_path_run_len: usize,
     fast_path_packets: u64,
 }
@@ -55,7 +56,8 @@ impl Switch {
         &mut self.installer
     }
 
-    /// Disables the flow cache, so that tests and benchmarks can compare the results with and without it.
+    /// Disables the flow cache, so that tests and benchmarks can compare the results with and
+    /// without it.
     pub fn disable_cache(&mut self) {
         self.state.cache = None;
     }
@@ -87,8 +89,8 @@ impl Switch {
         self.change_observers(|observers| observers.teller = tracer);
     }
 
-    /// Attaches or removes the capture recorder. Returns the previous one, so that another thread can free its
-    /// memory.
+    /// Attaches or removes the capture recorder. Returns the previous one, so that another thread
+    /// can free its memory.
     pub fn record(&mut self, recorder: Option<Recorder>) -> Option<Recorder> {
         self.change_observers(|observers| std::mem::replace(&mut observers.recorder, recorder))
     }
@@ -160,8 +162,8 @@ impl Switch {
         }
     }
 
-    /// Decrypts ESP packets, up to the first one that is refused. Returns the packets before it, its verdict, and the
-    /// packets after it, which are still encrypted.
+    /// Decrypts ESP packets, up to the first one that is refused. Returns the packets before it,
+    /// its verdict, and the packets after it, which are still encrypted.
     #[inline(never)]
     fn decrypt<'p, T: Trace>(&mut self, batch: &'p mut [Packet]) -> DecryptedRun<'p> {
         for index in 0..batch.len() {
@@ -178,8 +180,9 @@ impl Switch {
         (batch, None)
     }
 
-    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets whose ingress port is still
-    /// `offload_port` (decryption changes it) have missed the kernel's flow table.
+    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow
+    /// path. Packets whose ingress port is still `offload_port` (decryption changes it) have missed
+    /// the kernel's flow table.
     #[inline(always)]
     fn decide_cleartext<T: Trace>(
         &mut self,
@@ -189,11 +192,13 @@ impl Switch {
     ) {
         let state = &mut self.state;
         let tables = &**self.tables.current();
-        // This prefetch costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
+        // This prefetch costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold
+        // ones.
         batch.iter().for_each(Packet::prefetch);
 
         let mut installer = self.installer.as_deref_mut().filter(|_| offload_port.is_some());
-        // Limits how many packets the fast path parses at once, since the work on those after a rejected packet is wasted.
+        // Limits how many packets the fast path parses at once, since the work on those after a
+        // rejected packet is wasted.
         let mut max_run_len = BATCH;
         while let Some(first) = batch.first() {
             let origin = Origin::of(tables, first);
@@ -243,7 +248,8 @@ impl Switch {
     }
 }
 
-/// The slow path for consecutive packets: the parse, prefetch and forwarding passes. `origin` is the first packet's ingress context.
+/// The slow path for consecutive packets: the parse, prefetch and forwarding passes. `origin` is
+/// the first packet's ingress context.
 #[inline(never)]
 fn run_slow_path<'t, T: Trace>(
     state: &mut WorkerState,
@@ -284,7 +290,8 @@ fn run_slow_path<'t, T: Trace>(
 /// Parsed packets, their MAC addresses, and whether they have conntrack hints.
 type ParsedBatch<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
-/// Decides each parsed packet. Not inlined, so that the cached and uncached loops get separate register allocation.
+/// Decides each parsed packet. Not inlined, so that the cached and uncached loops get separate
+/// register allocation.
 #[inline(never)]
 fn decide_each<'t, T: Trace, const CACHED: bool>(
     state: &mut WorkerState,

@@ -1,11 +1,14 @@
-//! The slow path: the steps that one packet takes through the pipeline, in order. Each step is implemented in its own module.
+//! The slow path: the steps that one packet takes through the pipeline, in order. Each step is
+//! implemented in its own module.
 //!
-//! Forwarding is decided once per packet, even for a GSO packet; the egress steps run once per flood copy and per segment. Steps only
-//! return verdicts: the worker's engine frees, copies and sends.
-//! ESP is not a step: [`crate::ipsec`] decrypts a whole batch before the walk, and encrypts one after [`emit`].
+//! Forwarding is decided once per packet, even for a GSO packet; the egress steps run once per
+//! flood copy and per segment. Steps only return verdicts: the worker's engine frees, copies and
+//! sends. ESP is not a step: [`crate::ipsec`] decrypts a whole batch before the walk, and encrypts
+//! one after [`emit`].
 //!
-//! The `fast_path` must give the same result for frames that are only bridged. A new step that can change or drop such a frame, or that
-//! reads ports or connection state, has to be declared in `stateful`.
+//! The `fast_path` must give the same result for frames that are only bridged. A new step that can
+//! change or drop such a frame, or that reads ports or connection state, has to be declared in
+//! `stateful`.
 
 pub(crate) mod cached;
 
@@ -41,7 +44,8 @@ pub fn process<T: Trace>(
     decide::<T>(state, tables, from, addresses, packet)
 }
 
-/// The pipeline's first step: finds a frame's network. If the packet continues, no conntrack entry was read, as the flow cache requires.
+/// The pipeline's first step: finds a frame's network. If the packet continues, no conntrack entry
+/// was read, as the flow cache requires.
 #[inline(always)]
 pub(crate) fn find_network<T: Trace>(
     state: &mut WorkerState,
@@ -50,7 +54,8 @@ pub(crate) fn find_network<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    // 1. Find the frame's origin and network, and remove the VLAN tag or outer headers that identify them.
+    // 1. Find the frame's origin and network, and remove the VLAN tag or outer headers that
+    //    identify them.
     match from.port.role {
         Role::Endpoint(_) => vlan::accept::<T>(state, from, packet),
         Role::Trunk(_) => vlan::enter::<T>(state, from, packet),
@@ -64,7 +69,8 @@ pub(crate) fn find_network<T: Trace>(
     }
 }
 
-/// The pipeline's steps after the frame's network is known: admission, NAT, routing, bridging and the MTU check.
+/// The pipeline's steps after the frame's network is known: admission, NAT, routing, bridging and
+/// the MTU check.
 #[inline(always)]
 pub(crate) fn decide<T: Trace>(
     state: &mut WorkerState,
@@ -73,8 +79,8 @@ pub(crate) fn decide<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    // 2. Check that the sender may send the frame, and learn its MAC address. Control frames of guests and cards,
-    //    and frames from a host's kernel, have their own steps.
+    // 2. Check that the sender may send the frame, and learn its MAC address. Control frames of
+    //    guests and cards, and frames from a host's kernel, have their own steps.
     bridge::intercept(state, tables, from, addresses, packet)?;
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
     host_port::handle_kernel_frame::<T>(state, tables, from, addresses, packet)?;
@@ -83,9 +89,9 @@ pub(crate) fn decide<T: Trace>(
         acl::send::<T>(state, tables, (from, policy), packet)?;
     }
 
-    // 3. Inside the network: a packet for a service goes to a backend, and a reply to the kernel that has
-    //    translated its request; one for the gateway is answered or routed; ARP and neighbour discovery are
-    //    answered; the rest is bridged.
+    // 3. Inside the network: a packet for a service goes to a backend, and a reply to the kernel
+    //    that has translated its request; one for the gateway is answered or routed; ARP and
+    //    neighbour discovery are answered; the rest is bridged.
     let addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
     return_path::divert_reply::<T>(state, tables, from, addresses, packet)?;
     gateway::answer::<T>(state, tables, from, addresses, packet)?;

@@ -1,5 +1,5 @@
-//! Writes the seed inputs of the fuzz targets, which are the same on each run. Run `cargo run -p tests --example
-//! corpus` in the workspace's root.
+//! Writes the seed inputs of the fuzz targets, which are the same on each run. Run
+//! `cargo run -p tests --example corpus` in the workspace's root.
 
 use std::fs;
 use std::path::Path;
@@ -75,7 +75,8 @@ fn write_frame_seeds(directory: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes each configuration fragment as a seed input: alone, and joined with the four fragments that follow it.
+/// Writes each configuration fragment as a seed input: alone, and joined with the four fragments
+/// that follow it.
 fn write_config_seeds(directory: &Path) -> std::io::Result<()> {
     fs::create_dir_all(directory)?;
     for first in 0..CONFIG_PARTS.len() {

@@ -1,4 +1,5 @@
-//! Generates a release's compatibility fixtures by running that release's binary. README.md says how to run this program.
+//! Generates a release's compatibility fixtures by running that release's binary. README.md says
+//! how to run this program.
 
 #[expect(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/end_to_end/released/hosts.rs"]
@@ -59,8 +60,8 @@ fn main() {
     fs::write("manager-token.txt", token + "\n").unwrap();
 }
 
-/// A script that runs the binary with its clock ten years back. Every certificate, key and timer in the
-/// fixtures has then expired already, so the tests do the same on any date.
+/// A script that runs the binary with its clock ten years back. Every certificate, key and timer in
+/// the fixtures has then expired already, so the tests do the same on any date.
 fn faketime_wrapper(binary: &Path) -> PathBuf {
     let script = binary.with_extension("backdated");
     let library =
@@ -82,8 +83,9 @@ fn write_schemas(release: &Release, binary: &Path) {
     }
 }
 
-/// Checks that the released binary accepts every-key.toml, and that each key of its schema appears in the every-key.toml of some release.
-/// One file is not enough, because some keys exclude each other.
+/// Checks that the released binary accepts every-key.toml, and that each key of its schema appears
+/// in the every-key.toml of some release. One file is not enough, because some keys exclude each
+/// other.
 fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
     release.check_configuration(binary);
     let files =
@@ -107,8 +109,8 @@ fn write_standalone(release: &Release, binary: &Path) {
     write_archive("standalone", &pair);
 }
 
-/// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both its
-/// snapshot and the log after it hold members, networks, addresses and published ports.
+/// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both
+/// its snapshot and the log after it hold members, networks, addresses and published ports.
 fn write_manager(release: &Release, binary: &Path) {
     let pair = HostPair::new(release);
     let (host, founder) =
@@ -142,7 +144,8 @@ fn write_archive(name: &str, pair: &HostPair) {
     );
 }
 
-/// Starts the released binary from an archived state directory, as the tests start the current binary, and records its objects.
+/// Starts the released binary from an archived state directory, as the tests start the current
+/// binary, and records its objects.
 fn start_from_archive<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
     fs::create_dir(pair.state_dir()).unwrap();
     stdout_of(

@@ -126,7 +126,8 @@ impl Client {
         self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
     }
 
-    /// Makes `count` round trips with an echo server, and returns the number of packets that heddle's workers handled meanwhile.
+    /// Makes `count` round trips with an echo server, and returns the number of packets that
+    /// heddle's workers handled meanwhile.
     pub fn worker_packets(&self, stream: &mut TcpStream, count: u64) -> u64 {
         let old_packets = self.column_sum("workers", "packets");
         (0..count).for_each(|_| echo::round_trip(stream));
@@ -180,7 +181,8 @@ impl Client {
         }
     }
 
-    /// Waits until a flag of `heddle show workers`, such as `tracing`, has a value for every worker.
+    /// Waits until a flag of `heddle show workers`, such as `tracing`, has a value for every
+    /// worker.
     pub fn wait_for_workers(&self, flag: &str, value: bool) {
         let all_have_value = || self.rows("workers").iter().all(|worker| worker[flag] == value);
         wait_until(&format!("{flag} becomes {value}"), all_have_value);
@@ -215,7 +217,8 @@ impl Client {
     }
 }
 
-/// Sends one HTTP/1.1 request (RFC 9112). Returns the body of a successful response, or else the whole response.
+/// Sends one HTTP/1.1 request (RFC 9112). Returns the body of a successful response, or else the
+/// whole response.
 pub fn http(
     mut stream: impl Read + Write,
     method: &str,

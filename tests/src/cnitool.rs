@@ -30,7 +30,8 @@ impl<'r> Cnitool<'r> {
         Self { runtime, conflist, attachments: HashMap::new() }
     }
 
-    /// Runs ADD for a container. Like the other methods, returns the error of the first plugin that fails.
+    /// Runs ADD for a container. Like the other methods, returns the error of the first plugin that
+    /// fails.
     pub fn add(&mut self, container: &Container, capability_args: Value) -> Result<Value, Value> {
         let mut attachment = Attachment { capability_args, prev_result: Value::Null };
         for plugin in self.plugins() {
@@ -60,7 +61,8 @@ impl<'r> Cnitool<'r> {
         Ok(())
     }
 
-    /// Runs STATUS or GC. `valid` is the list of attachments that GC must keep, which the real `cnitool` never sends.
+    /// Runs STATUS or GC. `valid` is the list of attachments that GC must keep, which the real
+    /// `cnitool` never sends.
     pub fn run_for_network(&self, command: &str, valid: Option<Value>) -> Result<(), Value> {
         self.plugins().iter().try_for_each(|plugin| {
             let mut request = self.plugin_input(plugin, &Attachment::default());
@@ -76,7 +78,8 @@ impl<'r> Cnitool<'r> {
         self.conflist["plugins"].as_array().unwrap()
     }
 
-    /// Builds the JSON input of a plugin. Its `runtimeConfig` has only the arguments for which the plugin declares a capability.
+    /// Builds the JSON input of a plugin. Its `runtimeConfig` has only the arguments for which the
+    /// plugin declares a capability.
     fn plugin_input(&self, plugin: &Value, attachment: &Attachment) -> Value {
         let mut request = plugin.as_object().unwrap().clone();
         for key in ["name", "cniVersion"] {

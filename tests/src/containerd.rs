@@ -22,7 +22,8 @@ pub struct Containerd {
 }
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// `ctr` has fixed paths for CNI plugins, configuration and results, so this script mounts private ones.
+/// `ctr` has fixed paths for CNI plugins, configuration and results, so this script mounts private
+/// ones.
 const MOUNT_SCRIPT: &str = "for place in /etc /opt /var/lib; do mount -t tmpfs none $place || exit; done
 mkdir /etc/cni /opt/cni && ln -s $0/net.d /etc/cni/net.d && ln -s $0/plugins /opt/cni/bin && exec \"$@\"";
 

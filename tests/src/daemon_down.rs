@@ -16,7 +16,8 @@ pub fn expire_lease(host: &Container) {
     programs.table().lease(Nanos(until - 31 * Nanos::SECOND.0));
 }
 
-/// Removes a namespace's neighbour entries, except permanent ones. Linux does that when they stay unconfirmed.
+/// Removes a namespace's neighbour entries, except permanent ones. Linux does that when they stay
+/// unconfirmed.
 pub fn flush_neighbors(namespace: &impl Namespace) {
     namespace.sh("ip -4 neighbor flush all; ip -6 neighbor flush all");
 }

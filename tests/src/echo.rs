@@ -1,4 +1,5 @@
-//! An echo server that first sends a greeting: its own number, and the source address of the client.
+//! An echo server that first sends a greeting: its own number, and the source address of the
+//! client.
 
 use std::fmt::Display;
 use std::io::{self, Read, Write};
@@ -7,10 +8,12 @@ use std::thread;
 
 use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp, short_or_full};
 
-/// The contents of an echo server's first line: the server's number, and the client address that it sees.
+/// The contents of an echo server's first line: the server's number, and the client address that it
+/// sees.
 pub type Greeting = (usize, IpAddr);
 
-/// Serves TCP and UDP over both IP versions until the test ends. A UDP reply has only the server's number and the client's address.
+/// Serves TCP and UDP over both IP versions until the test ends. A UDP reply has only the server's
+/// number and the client's address.
 pub fn serve(namespace: &impl Namespace, port: u16, number: usize) {
     let (listener, socket) = (namespace.listen(("::", port)), namespace.bind_udp(("::", port)));
     let banner_for = move |client: SocketAddr| format!("{number} {}\n", client.ip().to_canonical());
@@ -43,15 +46,16 @@ pub fn open(client: &impl Namespace, server: (impl Display, u16)) -> TcpStream {
     stream
 }
 
-/// Opens a TCP connection, and returns the server's number and the client address that the server sees.
+/// Opens a TCP connection, and returns the server's number and the client address that the server
+/// sees.
 #[track_caller]
 pub fn tcp_banner(client: &impl Namespace, (ip, port): (impl Display, u16)) -> Greeting {
     let context = format!("{ip}, port {port}");
     read_banner(&mut connect(client, (&ip, port)).expect(&context))
 }
 
-/// Sends one datagram, and returns the server's number and the client address that it sees. The reply must come from the request's
-/// destination.
+/// Sends one datagram, and returns the server's number and the client address that it sees. The
+/// reply must come from the request's destination.
 #[track_caller]
 pub fn udp_banner(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
     let socket = client.connect_udp(server.into(), TIMEOUT);
@@ -87,7 +91,8 @@ pub fn send_verified(from: &TcpStream, mut to: &TcpStream, length: usize) {
     assert!(received == sent, "{to:?}");
 }
 
-/// Sends a short message and verifies the echo. The server's first line must already have been read.
+/// Sends a short message and verifies the echo. The server's first line must already have been
+/// read.
 pub fn round_trip(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"still there?").unwrap();

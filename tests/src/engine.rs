@@ -17,8 +17,8 @@ use crate::{
     stdout_of, wait_within, within,
 };
 
-/// An engine with its own data directory, and heddle's Docker plugin. Dropping it stops both and removes the
-/// containers.
+/// An engine with its own data directory, and heddle's Docker plugin. Dropping it stops both and
+/// removes the containers.
 #[derive(Debug)]
 pub struct Engine {
     host_index: usize,
@@ -30,14 +30,16 @@ pub struct Engine {
 }
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The file name of the plugin's socket when a [`PluginProxy`] sits between the engine and the plugin.
+/// The file name of the plugin's socket when a [`PluginProxy`] sits between the engine and the
+/// plugin.
 const PLUGIN_SOCKET: &str = "plugin.sock";
 const IMAGE: &str = "busybox";
 const BUSYBOX_APPLETS: [&str; 11] =
     ["cat", "true", "sh", "ping", "ip", "sleep", "wget", "httpd", "nc", "nslookup", "sha256sum"];
 
 impl Engine {
-    /// Starts the Docker plugin (unless the heddle daemon serves the plugin socket itself) and the engine, and imports the test image.
+    /// Starts the Docker plugin (unless the heddle daemon serves the plugin socket itself) and the
+    /// engine, and imports the test image.
     pub fn start(testbed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         if !engine.plugin_listens() {
@@ -78,7 +80,8 @@ impl Engine {
         self.proxy.as_ref().unwrap()
     }
 
-    /// Arranges for the engine to be killed at `point` of a plugin call, after `after_calls` earlier calls have completed.
+    /// Arranges for the engine to be killed at `point` of a plugin call, after `after_calls`
+    /// earlier calls have completed.
     pub fn schedule_kill(&self, after_calls: usize, point: KillPoint) {
         let dockerd_pid = Pid::from_child(self.dockerd.as_ref().unwrap());
         self.proxy().schedule_kill(dockerd_pid, after_calls, point);
@@ -117,7 +120,8 @@ impl Engine {
     pub fn launch_dockerd(&mut self, testbed: &Testbed<Overlay>) {
         terminate(self.dockerd.take(), Signal::KILL);
         let path = |name: &str| self.directory.path().join(name);
-        // Removes stale PID files: the new engine would wait for the listed processes if they are zombies, or if their PIDs were reused.
+        // Removes stale PID files: the new engine would wait for the listed processes if they are
+        // zombies, or if their PIDs were reused.
         for pid_file in ["pid", "exec/containerd/containerd.pid"] {
             _ = fs::remove_file(path(pid_file));
         }
@@ -125,7 +129,8 @@ impl Engine {
         command.arg("--data-root").arg(path("data")).arg("--exec-root").arg(path("exec"));
         command.arg("--pidfile").arg(path("pid")).arg("--host").arg(self.socket_url());
         command.args(["--bridge=none", "--storage-driver=vfs"]);
-        // Uses a private D-Bus address: on the system bus, the engine would configure the firewalld of another namespace.
+        // Uses a private D-Bus address: on the system bus, the engine would configure the firewalld
+        // of another namespace.
         command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", path("no-bus").display()));
         if !self.is_in_swarm {
             command.arg("--live-restore");

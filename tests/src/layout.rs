@@ -1,4 +1,5 @@
-//! The size of the hosts of a [`Testbed`](crate::Testbed), which the environment variable `HEDDLE_LAYOUT` selects.
+//! The size of the hosts of a [`Testbed`](crate::Testbed), which the environment variable
+//! `HEDDLE_LAYOUT` selects.
 
 use perf::lab::host::{Container, Lab};
 use perf::lab::server::{self, CONNTRACK_ENTRIES, CONTAINERS, QUEUES, ROUTES, WORKERS_TOML};
@@ -15,7 +16,8 @@ pub(crate) enum Layout {
     Small,
     /// `workers`: 8 workers, and cards with 32 queues.
     Workers,
-    /// `server`: the same, and on the first host 250 further containers and other programs' large tables.
+    /// `server`: the same, and on the first host 250 further containers and other programs' large
+    /// tables.
     Server,
 }
 

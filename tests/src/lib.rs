@@ -1,10 +1,10 @@
 //! The fixture and the tools of heddle's end-to-end tests.
 //!
-//! A [`Testbed`] builds hosts and containers as network namespaces, and runs heddle in them. [`Client`]
-//! calls a running heddle, and [`Namespace`] runs programs and opens sockets in a namespace. Traffic
-//! comes from [`echo`], [`Paced`] (UDP that records every loss), [`transfer`] (verified TCP), [`raw`]
-//! (Ethernet frames) and [`hostile`] (malformed input). All of them panic if a step fails.
-//! Tests import them from [`prelude`].
+//! A [`Testbed`] builds hosts and containers as network namespaces, and runs heddle in them.
+//! [`Client`] calls a running heddle, and [`Namespace`] runs programs and opens sockets in a
+//! namespace. Traffic comes from [`echo`], [`Paced`] (UDP that records every loss), [`transfer`]
+//! (verified TCP), [`raw`] (Ethernet frames) and [`hostile`] (malformed input). All of them panic
+//! if a step fails. Tests import them from [`prelude`].
 //!
 //! The tests need root and the binary: the one that is built with them, or the one that the
 //! environment variable `HEDDLE` names. They run concurrently only in separate processes under
@@ -113,7 +113,8 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
-/// Returns `short` if `HEDDLE_SHORT_FORMS` is set (the default of `tests/run`), and otherwise `full`. Tests use it to scale their workload.
+/// Returns `short` if `HEDDLE_SHORT_FORMS` is set (the default of `tests/run`), and otherwise
+/// `full`. Tests use it to scale their workload.
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
 }
@@ -178,14 +179,15 @@ pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: i
     assert_eq!(actual, *expected, "{what}");
 }
 
-/// Sleeps between polls, with backoff: a poll often starts a process, which takes CPU time from the operation being awaited.
+/// Sleeps between polls, with backoff: a poll often starts a process, which takes CPU time from the
+/// operation being awaited.
 fn poll_backoff(started: Instant) {
     let (shortest, longest) = (Duration::from_millis(2), Duration::from_millis(250));
     thread::sleep((started.elapsed() / 4).clamp(shortest, longest));
 }
 
-/// A file lock that serialises tests that share a temporary directory and therefore also `/run`. Under nextest, `tests/support/isolate` gives each
-/// test its own directories.
+/// A file lock that serialises tests that share a temporary directory and therefore also `/run`.
+/// Under nextest, `tests/support/isolate` gives each test its own directories.
 #[derive(Debug)]
 pub struct TestLock {
     _file: File,

@@ -75,14 +75,16 @@ pub fn add_bridge(container: &Container, ports: &[&str], mtu: u32) {
     });
 }
 
-/// Creates a veth pair for a port with `kind = "device"`, and assigns the addresses to the container's end. The host's end has IPv6
-/// disabled. As with the kernel's defaults, the veth has more queues allocated than enabled.
+/// Creates a veth pair for a port with `kind = "device"`, and assigns the addresses to the
+/// container's end. The host's end has IPv6 disabled. As with the kernel's defaults, the veth has
+/// more queues allocated than enabled.
 pub fn add_port_veth(host: &Container, port: &str, container: &Container, addresses: &[IpAddr]) {
     const ALLOCATED_QUEUES: u32 = 3;
     const ACTIVE_QUEUES: ethtool::Queues = ethtool::Queues { receive: 1, send: 1 };
     let name = host_veth_name(port);
     let create_veth = |netlink: &mut Netlink| {
-        // A veth of this name may remain from a deleted namespace, because the kernel removes it only after a delay.
+        // A veth of this name may remain from a deleted namespace, because the kernel removes it
+        // only after a delay.
         if let Some(previous) = netlink.link(&name)? {
             netlink.delete(previous.index)?;
         }

@@ -14,12 +14,14 @@ use crate::{heddle, result_of, within};
 const TOOL_VARIABLES: [&str; 3] =
     ["HEDDLE_PODMAN", "HEDDLE_TESTCONTAINERS", "HEDDLE_KUBERNETES_PATH"];
 
-/// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it simulates a power failure.
+/// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it
+/// simulates a power failure.
 #[derive(Debug)]
 pub struct Machine(machine::Machine);
 
 impl Machine {
-    /// Boots the machine in a container's network namespace. `/etc`, `/var/lib` and `/var/log` persist in the directory `disk`.
+    /// Boots the machine in a container's network namespace. `/etc`, `/var/lib` and `/var/log`
+    /// persist in the directory `disk`.
     pub fn boot(container: &Container, disk: &Path) -> Self {
         let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
         let tools = TOOL_VARIABLES.iter().filter_map(env::var_os).map(PathBuf::from);
@@ -27,7 +29,8 @@ impl Machine {
         Self(machine::Machine::boot_sharing(container, disk, &heddle(), &path, &tools).unwrap())
     }
 
-    /// Translates a path of this machine into one that the test can open. It must not lead through an absolute symbolic link.
+    /// Translates a path of this machine into one that the test can open. It must not lead through
+    /// an absolute symbolic link.
     pub fn path_via_proc(&self, path: &str) -> PathBuf {
         self.0.path_via_proc(path)
     }
@@ -56,7 +59,8 @@ impl Machine {
         })
     }
 
-    /// Starts a program in the background. Its output goes to `/var/log/NAME`, and its PID to `/run/NAME.pid`.
+    /// Starts a program in the background. Its output goes to `/var/log/NAME`, and its PID to
+    /// `/run/NAME.pid`.
     pub fn spawn(&self, name: &str, program: &str) {
         self.0.spawn(name, program).unwrap();
     }

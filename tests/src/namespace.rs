@@ -82,7 +82,8 @@ pub trait Namespace {
         self.sh(&format!("nft -f - <<'END'\n{rules}\nEND"));
     }
 
-    /// Silently drops the packets that match an nftables expression at a netfilter hook. Replaces the rule of an earlier call.
+    /// Silently drops the packets that match an nftables expression at a netfilter hook. Replaces
+    /// the rule of an earlier call.
     #[track_caller]
     fn drop_packets(&self, hook: &str, matching: &str) {
         let chain =

@@ -19,13 +19,16 @@ use crate::{Namespace, TIMEOUT, wait_until};
 /// How long to wait for missing datagrams after the last one has arrived.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The size of the receive buffer: large enough that the socket drops nothing while the receiving thread waits for a CPU.
+/// The size of the receive buffer: large enough that the socket drops nothing while the receiving
+/// thread waits for a CPU.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 
-/// The maximum number of datagrams in flight. It is well below the shortest queue on the path: 256 frames, in a veth with XDP.
+/// The maximum number of datagrams in flight. It is well below the shortest queue on the path: 256
+/// frames, in a veth with XDP.
 const MAX_IN_FLIGHT: u64 = 48;
 
-/// The send interval while the in-flight window is full. Sending must continue, because the outstanding datagrams may have been dropped.
+/// The send interval while the in-flight window is full. Sending must continue, because the
+/// outstanding datagrams may have been dropped.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The largest burst of datagrams that a delayed sender uses to catch up.
@@ -54,7 +57,8 @@ impl Paced {
         Self::with_window(pair, interval, MAX_IN_FLIGHT)
     }
 
-    /// Like [`Paced::start`], without a limit on the datagrams in flight. It is loss-free only on an idle machine.
+    /// Like [`Paced::start`], without a limit on the datagrams in flight. It is loss-free only on
+    /// an idle machine.
     pub fn start_open_loop(pair: &Pair<'_>, interval: Duration) -> Self {
         Self::with_window(pair, interval, u64::MAX)
     }
@@ -140,7 +144,8 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Sends a datagram every `interval`, and catches up after a short scheduling delay. A failed `send` counts as a lost datagram.
+/// Sends a datagram every `interval`, and catches up after a short scheduling delay. A failed
+/// `send` counts as a lost datagram.
 fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
     let mut next_send = Duration::ZERO;
@@ -164,7 +169,8 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
     let mut received = Vec::new();
     let mut quiet_since = Instant::now();
     loop {
-        // The timeout is checked before the socket is read, so that a scheduling delay of this thread is not counted as packet loss.
+        // The timeout is checked before the socket is read, so that a scheduling delay of this
+        // thread is not counted as packet loss.
         let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { TIMEOUT };
         let has_timed_out = progress.has_stopped.load(SeqCst)
             && (received.len() as u64 == progress.sent.load(SeqCst)

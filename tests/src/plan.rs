@@ -1,5 +1,6 @@
-//! A builder for the configuration of a single host. Addresses follow from the order of networks and ports: the first
-//! network is 10.200.1.0/24 and fd00:200:1::/64, with the gateway at 1 and its first port at 2.
+//! A builder for the configuration of a single host. Addresses follow from the order of networks
+//! and ports: the first network is 10.200.1.0/24 and fd00:200:1::/64, with the gateway at 1 and its
+//! first port at 2.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use serde_json::{Value, json};
 use crate::layout::Layout;
 use crate::{DEVICE, Family};
 
-/// The configuration of a test host: its networks and their ports. All `settings` arguments are lines of TOML.
+/// The configuration of a test host: its networks and their ports. All `settings` arguments are
+/// lines of TOML.
 #[derive(Clone, Default, Debug)]
 #[must_use]
 pub struct Plan {
@@ -71,7 +73,8 @@ impl Kind {
         matches!(self, Self::DevicePacket | Self::DeviceXdp)
     }
 
-    /// Whether the port uses AF_XDP. The container's kernel then segments GSO packets before heddle receives them.
+    /// Whether the port uses AF_XDP. The container's kernel then segments GSO packets before heddle
+    /// receives them.
     pub const fn is_xdp(self) -> bool {
         matches!(self, Self::VethXdp | Self::DeviceXdp)
     }
@@ -112,7 +115,8 @@ pub(crate) fn defaults_to_taps() -> bool {
     std::env::var_os("HEDDLE_TAPS").is_some()
 }
 
-/// The `offload` line for `[host]`, with the value of `HEDDLE_OFFLOAD`. Empty if the variable is unset or `host` already has that key.
+/// The `offload` line for `[host]`, with the value of `HEDDLE_OFFLOAD`. Empty if the variable is
+/// unset or `host` already has that key.
 pub(crate) fn offload_line(host: &str) -> String {
     let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
@@ -228,7 +232,8 @@ impl Plan {
         Self::address_of(number, u8::try_from(position + 2).expect("fewer than 254 ports"), family)
     }
 
-    /// The IP address with the host part `host` in a network's subnet. Networks are numbered from 1.
+    /// The IP address with the host part `host` in a network's subnet. Networks are numbered
+    /// from 1.
     pub fn address_of(network: u8, host: u8, family: Family) -> IpAddr {
         match family {
             Family::V4 => [10, 200, network, host].into(),
@@ -246,8 +251,8 @@ impl Plan {
         Self::address_of(number, 1, family)
     }
 
-    /// Renders the configuration file. `own_netns` is heddle's private namespace, and `netns` returns the namespace of
-    /// a port's container.
+    /// Renders the configuration file. `own_netns` is heddle's private namespace, and `netns`
+    /// returns the namespace of a port's container.
     pub(crate) fn to_toml(
         &self,
         directory: &Path,
@@ -286,7 +291,8 @@ impl Driver {
     }
 }
 
-/// The `[[service]]` TOML table of a service in the network `web`, with the additional settings in `keys`.
+/// The `[[service]]` TOML table of a service in the network `web`, with the additional settings in
+/// `keys`.
 pub fn service_toml(name: &str, keys: Value) -> String {
     let keys = toml::Table::try_from(keys).unwrap();
     let lines: String = keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
@@ -298,7 +304,8 @@ pub fn host_veth_name(port: &str) -> String {
     format!("near-{port}")
 }
 
-/// The MAC address of the container's end of the veth that a test creates for a port with `kind = "device"`.
+/// The MAC address of the container's end of the veth that a test creates for a port with
+/// `kind = "device"`.
 pub fn container_mac(port: &str) -> MacAddr {
     let name_hash =
         port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));

@@ -1,4 +1,5 @@
-//! Re-exports for the end-to-end tests: the test fixture, the types in its method signatures, and other commonly used items.
+//! Re-exports for the end-to-end tests: the test fixture, the types in its method signatures, and
+//! other commonly used items.
 
 pub use std::collections::{BTreeMap, BTreeSet};
 pub use std::io::{self, ErrorKind, Read, Write};

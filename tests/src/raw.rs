@@ -72,7 +72,8 @@ impl Raw {
         assert_eq!(rustix::io::write(&self.socket, &bytes), Ok(bytes.len()));
     }
 
-    /// Collects frames whose source MAC starts with `from`, until `is_complete` accepts them or the timeout expires.
+    /// Collects frames whose source MAC starts with `from`, until `is_complete` accepts them or the
+    /// timeout expires.
     pub fn receive_until(
         &mut self,
         from: &[u8],
@@ -86,8 +87,8 @@ impl Raw {
         frames
     }
 
-    /// Waits for `count` [`test_frame`]s whose source MAC starts with `from`, and ignores other frames. The result is
-    /// sorted, because several workers may have forwarded them.
+    /// Waits for `count` [`test_frame`]s whose source MAC starts with `from`, and ignores other
+    /// frames. The result is sorted, because several workers may have forwarded them.
     pub fn receive(&mut self, from: &[u8], count: usize) -> Vec<Vec<u8>> {
         let is_test_frame = |(frame, _): &&Frame| has_test_ethertype(frame);
         let received = self
@@ -117,7 +118,8 @@ impl Raw {
     }
 }
 
-/// Builds an odd-length frame with the given destination and source MACs and VLAN tags. Every payload byte is the test case number `case`.
+/// Builds an odd-length frame with the given destination and source MACs and VLAN tags. Every
+/// payload byte is the test case number `case`.
 pub fn test_frame(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8> {
     let payload = [case.to_le_bytes()[0]; PAYLOAD_LEN];
     let after_tags = [EXPERIMENTAL_ETHERTYPE.to_be_bytes().as_slice(), &payload].concat();

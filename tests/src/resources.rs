@@ -12,7 +12,8 @@ use netdev::xdp;
 
 use crate::{Namespace, Testbed};
 
-/// A snapshot of all resources except memory. Two equal snapshots mean that nothing leaked between them.
+/// A snapshot of all resources except memory. Two equal snapshots mean that nothing leaked between
+/// them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Resources {
     /// The number of open file descriptors of each type.
@@ -65,7 +66,8 @@ impl Resources {
 }
 
 impl BpfObjects {
-    /// Records the BPF objects that a process holds through a file descriptor or a BPF link, and the maps that those programs use.
+    /// Records the BPF objects that a process holds through a file descriptor or a BPF link, and
+    /// the maps that those programs use.
     pub fn record(&mut self, pid: u32) {
         for file in fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the process").flatten() {
             // The descriptor may have been closed meanwhile.

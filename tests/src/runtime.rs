@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use crate::{DEVICE, Namespace, heddle, output_with_input};
 
-/// A minimal container runtime. It looks for plugins in a temporary directory with a symlink to heddle, and then in Debian's CNI
-/// directory.
+/// A minimal container runtime. It looks for plugins in a temporary directory with a symlink to
+/// heddle, and then in Debian's CNI directory.
 #[derive(Debug)]
 pub struct Runtime {
     plugin_dir: TempDir,
@@ -20,7 +20,8 @@ pub struct Runtime {
 pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
 
 impl Runtime {
-    /// Creates the plugin directory. Its symlink points to `heddle-cni` if that was built, and otherwise to the heddle binary under test.
+    /// Creates the plugin directory. Its symlink points to `heddle-cni` if that was built, and
+    /// otherwise to the heddle binary under test.
     pub fn create() -> Self {
         let plugin_dir = tempfile::tempdir().unwrap();
         let plugin = Some(heddle().with_file_name("heddle-cni")).filter(|path| path.exists());
@@ -28,7 +29,8 @@ impl Runtime {
         Self { plugin_dir }
     }
 
-    /// Runs the plugin that `config` names, for a container's `eth0`. Returns its JSON result or its JSON error.
+    /// Runs the plugin that `config` names, for a container's `eth0`. Returns its JSON result or
+    /// its JSON error.
     pub fn run(&self, command: &str, target: &Container, config: &Value) -> Result<Value, Value> {
         self.call(&Self::cni_variables(command, target.netns_name(), target.path(), DEVICE), config)
     }
@@ -70,7 +72,8 @@ impl Runtime {
     }
 }
 
-/// Writes `input` to a plugin and parses its output, which is an error if the exit status is not zero.
+/// Writes `input` to a plugin and parses its output, which is an error if the exit status is not
+/// zero.
 fn run_plugin(program: &mut Command, input: &Value) -> Result<Value, Value> {
     let output = output_with_input(program, input.to_string().as_bytes());
     let reply = match &*output.stdout {

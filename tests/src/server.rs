@@ -17,7 +17,8 @@ pub fn serve_tcp(
     });
 }
 
-/// Passes each received datagram to `respond` on a background thread, and sends the result, if any, back to the sender.
+/// Passes each received datagram to `respond` on a background thread, and sends the result, if any,
+/// back to the sender.
 pub fn serve_udp(
     socket: UdpSocket,
     respond: impl Fn(&[u8], SocketAddr) -> Option<Vec<u8>> + Send + 'static,

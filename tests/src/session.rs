@@ -24,7 +24,8 @@ pub struct Session {
 struct Connection {
     /// Locked during each exchange.
     stream: Mutex<TcpStream>,
-    /// Held during a pause. Mutexes are not fair, so without this one the client thread would keep re-locking `stream`.
+    /// Held during a pause. Mutexes are not fair, so without this one the client thread would keep
+    /// re-locking `stream`.
     pause_lock: Mutex<()>,
 }
 
@@ -53,7 +54,8 @@ impl Session {
         Self { connection, client, namespaces }
     }
 
-    /// Runs `work` with the session's traffic paused, for operations that are expected to drop packets.
+    /// Runs `work` with the session's traffic paused, for operations that are expected to drop
+    /// packets.
     pub fn while_paused<R>(&self, work: impl FnOnce() -> R) -> R {
         let _pause = self.connection.pause_lock.lock().unwrap();
         let _stream = self.connection.stream.lock().expect("the session is intact");
@@ -68,7 +70,8 @@ impl Session {
         let [client_port, server_port] =
             [stream.local_addr(), stream.peer_addr()].map(|address| address.unwrap().port());
         let [client, server] = &self.namespaces;
-        // Sender and receiver both count a spurious retransmission, so their segment counts differ only if a segment was lost.
+        // Sender and receiver both count a spurious retransmission, so their segment counts differ
+        // only if a segment was lost.
         wait_until("every segment of the session has arrived", || {
             let [sent, received] = data_segments(client, client_port, server_port);
             data_segments(server, server_port, client_port) == [received, sent]

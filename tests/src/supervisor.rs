@@ -10,8 +10,8 @@ use crate::{KillOnDrop, eventually, write_script};
 const PYTHON: &str = "/usr/bin/python3";
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/supervisor.py");
 
-/// Holds the descriptors that one heddle stores, and passes them to its next start, as systemd does. It accepts them only from the main
-/// process. The test starts and ends heddle itself.
+/// Holds the descriptors that one heddle stores, and passes them to its next start, as systemd
+/// does. It accepts them only from the main process. The test starts and ends heddle itself.
 #[derive(Debug)]
 pub struct Supervisor {
     socket: PathBuf,

@@ -38,8 +38,8 @@ pub fn wait_for_tcp(pair: &Pair<'_>) {
     });
 }
 
-/// Repeats short TCP transfers between two ports in the background; each result is a transfer's byte count. Short transfers leave CPU time
-/// to other traffic and never stall.
+/// Repeats short TCP transfers between two ports in the background; each result is a transfer's
+/// byte count. Short transfers leave CPU time to other traffic and never stall.
 pub fn tcp_load(testbed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
     let address = testbed.address(server, Family::V4);
     let [client, server] = [client, server].map(|port| testbed.netns(port).reopen());
@@ -65,18 +65,21 @@ impl Streams {
         let (client, server, address) = (pair.client.reopen(), pair.server.reopen(), pair.address);
         let thread = thread::spawn(move || {
             let pair = Pair { client: &client, server: &server, address };
-            // The duration is only an upper bound, which ends the streams if the test fails before it stops them.
+            // The duration is only an upper bound, which ends the streams if the test fails before
+            // it stops them.
             let (amount, direction) = (Amount::Time(8 * TIMEOUT), Direction::ClientSends);
             let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
             let record_bytes = |stream: usize, bytes| counters[stream].store(bytes, Relaxed);
-            // The stall timeout is long: a 1 s outage plus one retransmission dropped at a full receive queue stalls a stream for over 3 s.
+            // The stall timeout is long: a 1 s outage plus one retransmission dropped at a full
+            // receive queue stalls a stream for over 3 s.
             let watch = Watch { is_enough: &stop, received: &record_bytes, stall: TIMEOUT };
             tcp::bulk_with(&pair, &plan, &Cancel::new(), watch).unwrap()
         });
         Self { received_bytes, is_stopping, thread }
     }
 
-    /// Waits until each stream has received another 128 KiB. Call it between outages, or TCP doubles its retransmission timeout at each.
+    /// Waits until each stream has received another 128 KiB. Call it between outages, or TCP
+    /// doubles its retransmission timeout at each.
     pub fn wait_for_progress(&self) {
         let read_counters = || self.received_bytes.each_ref().map(|stream| stream.load(Relaxed));
         let old_bytes = read_counters();

@@ -15,7 +15,8 @@ pub fn concurrently<T: Send, R: Send>(
     })
 }
 
-/// A thread that calls a function in a loop and collects the results, until it is stopped or dropped.
+/// A thread that calls a function in a loop and collects the results, until it is stopped or
+/// dropped.
 #[derive(Debug)]
 pub struct Repeater<T> {
     is_stopping: Arc<AtomicBool>,

@@ -43,8 +43,8 @@ impl Api {
         for _ in 0..MAX_ALLOC_REQUESTS {
             let Some(request) = self.daemon.borrow().required_allocation(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
-            // A concurrent API call may use up a granted allocation, so the request is repeated, at most `MAX_ALLOC_RETRIES` times in a
-            // row.
+            // A concurrent API call may use up a granted allocation, so the request is repeated, at
+            // most `MAX_ALLOC_RETRIES` times in a row.
             if repeats == MAX_ALLOC_RETRIES {
                 break;
             }
@@ -61,8 +61,8 @@ impl Api {
         Ok(())
     }
 
-    /// Waits until the previous owners of an endpoint's addresses have no entries in the kernel's conntrack table. The change itself
-    /// would block all other requests meanwhile.
+    /// Waits until the previous owners of an endpoint's addresses have no entries in the kernel's
+    /// conntrack table. The change itself would block all other requests meanwhile.
     async fn await_released_addresses(&self, body: &Value) {
         let Ok(endpoint) = config::Port::from_json(body.clone()) else { return };
         for address in &endpoint.addresses {
@@ -72,7 +72,8 @@ impl Api {
         }
     }
 
-    /// Removes a network through the cluster's managers. Returns false if the network does not belong to the cluster.
+    /// Removes a network through the cluster's managers. Returns false if the network does not
+    /// belong to the cluster.
     pub(crate) async fn remove_cluster_network(&self, name: &str) -> Result<bool, ApiResponse> {
         self.daemon.borrow().authorize_network_removal(name)?;
         let local_blocks = self.daemon.borrow_mut().leave_cluster_network(name)?;
@@ -83,7 +84,8 @@ impl Api {
         }
         let start = Instant::now();
         let request = AllocRequest::RemoveNetwork { name: name.to_owned() };
-        // Retry for a while: a host that has just removed its last endpoint is still in the network, but is about to leave it.
+        // Retry for a while: a host that has just removed its last endpoint is still in the
+        // network, but is about to leave it.
         while let Err(error) = self.request_grant(request.clone()).await {
             let is_in_use = matches!(error, GrantError::Refused(AllocError::InUse { .. }));
             if !is_in_use || start.elapsed() > LEAVE_TIMEOUT {
@@ -99,7 +101,8 @@ impl Api {
         self.request_with_reclaim(request).await.map_err(|error| self.grant_error(&error))
     }
 
-    /// Like [`Api::request_grant`]. If no address is left, it makes the other hosts return their spare ones and tries again.
+    /// Like [`Api::request_grant`]. If no address is left, it makes the other hosts return their
+    /// spare ones and tries again.
     async fn request_with_reclaim(&self, request: AllocRequest) -> Result<Grant, GrantError> {
         let is_exhausted =
             |result: &_| matches!(result, Err(GrantError::Refused(AllocError::NoAddress { .. })));
@@ -121,8 +124,8 @@ impl Api {
         result
     }
 
-    /// Requests an allocation from the cluster's managers, and applies it locally. No `RefCell` borrow of the daemon is held across the
-    /// await.
+    /// Requests an allocation from the cluster's managers, and applies it locally. No `RefCell`
+    /// borrow of the daemon is held across the await.
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
         let pending_grant = self.daemon.borrow().register_allocation();
         let reply = self.daemon.borrow().cluster().ask(request);

@@ -115,7 +115,8 @@ impl ActiveCapture {
     /// Tells the workers to stop copying frames, and allows the next capture to start.
     fn stop(&mut self) -> Option<Capture> {
         let capture = self.capture.take()?;
-        // `try_borrow` cannot fail in practice, because the daemon is never borrowed while a task is polled or dropped.
+        // `try_borrow` cannot fail in practice, because the daemon is never borrowed while a task
+        // is polled or dropped.
         if let Ok(daemon) = self.daemon.try_borrow() {
             capture.stop(daemon.switch());
         }

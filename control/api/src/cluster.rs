@@ -1,4 +1,5 @@
-//! `/v1/cluster/*`: admin commands, which are passed to the cluster thread. Waiting for the managers does not block the control thread.
+//! `/v1/cluster/*`: admin commands, which are passed to the cluster thread. Waiting for the
+//! managers does not block the control thread.
 
 use std::time::{Duration, Instant};
 
@@ -18,11 +19,13 @@ use tokio::sync::oneshot;
 use super::response::{ApiResponse, Reply};
 use super::{Api, body, wait_while};
 
-/// Timeout for the local daemon to learn that this host has joined or left the cluster, or of new settings.
+/// Timeout for the local daemon to learn that this host has joined or left the cluster, or of new
+/// settings.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a host to join as a manager. It is below the 30 s after which API clients time out.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
-/// Maximum size of a `/v1/cluster/recover` request. It holds a backup, which is at most as large as a cluster RPC response.
+/// Maximum size of a `/v1/cluster/recover` request. It holds a backup, which is at most as large as
+/// a cluster RPC response.
 pub(crate) const MAX_RECOVER_BYTES: usize = 64 << 20;
 
 /// The body of `join`.
@@ -72,7 +75,8 @@ pub(crate) struct Pools {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SettingsChange {
-    /// Whether only managers may create, change and remove networks, services and ports that all hosts publish.
+    /// Whether only managers may create, change and remove networks, services and ports that all
+    /// hosts publish.
     managers_only: bool,
 }
 
@@ -238,7 +242,8 @@ impl Api {
         )
     }
 
-    /// Waits until the daemon sees that this host has joined or left. The change is already committed, so a timeout is not an error.
+    /// Waits until the daemon sees that this host has joined or left. The change is already
+    /// committed, so a timeout is not an error.
     async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().cluster_view().members.is_empty() == is_member;
         wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;

@@ -27,7 +27,8 @@ pub struct DoctorInput {
     /// The services and swarm tasks that heddle cannot serve.
     #[serde(default)]
     pub unserved: Vec<Check>,
-    /// Warnings about loops, about devices whose frames pass no ACL, and about an underlay that is not on the swarm's data path.
+    /// Warnings about loops, about devices whose frames pass no ACL, and about an underlay that is
+    /// not on the swarm's data path.
     #[serde(default)]
     pub device_warnings: Vec<Check>,
     /// The installation of Docker's plugin, with `host.swarm_setup`.
@@ -43,7 +44,8 @@ pub struct ProbedPaths {
 }
 
 impl Api {
-    /// Handles `GET /v1/doctor`: returns the devices, ports, networks and peers that `heddle doctor` checks.
+    /// Handles `GET /v1/doctor`: returns the devices, ports, networks and peers that
+    /// `heddle doctor` checks.
     pub(crate) async fn doctor_input(&self) -> Reply {
         let mut setup = daemon_setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
@@ -52,7 +54,8 @@ impl Api {
         let device_warnings = device_warnings(&self.daemon.borrow());
         let plugin = self.plugin_setup.borrow().clone();
         let netns = self.daemon.borrow().host().netns.clone();
-        // Finding the process that has bound a port scans all of /proc, so only one request does it at a time.
+        // Finding the process that has bound a port scans all of /proc, so only one request does it
+        // at a time.
         let _guard = self.health_check_lock.lock().await;
         let port_conflict_scan = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
@@ -106,7 +109,8 @@ fn daemon_setup(daemon: &Daemon) -> Setup {
     let cluster = show::cluster::View::of(daemon);
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(host_device).collect();
-    // `[host]` changes need a restart, so report the settings from start-up. Networks, endpoints and peers come from the live model.
+    // `[host]` changes need a restart, so report the settings from start-up. Networks, endpoints
+    // and peers come from the live model.
     let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
     let config = Config {
         host: daemon.host().clone(),

@@ -23,7 +23,8 @@
 //! once, without waiting. Unread output waits in the client's own task, so a slow client blocks
 //! only itself, and for at most [`CLIENT_TIMEOUT`].
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod allocation;
@@ -99,7 +100,8 @@ pub struct Api {
     trace_slot: Arc<Semaphore>,
     observer_slots: Arc<Semaphore>,
     capture_state: Rc<Cell<capture::CaptureState>>,
-    /// Lets only one of the expensive checks of `heddle doctor` (port conflicts, cluster health) run at a time.
+    /// Lets only one of the expensive checks of `heddle doctor` (port conflicts, cluster health)
+    /// run at a time.
     health_check_lock: Mutex<()>,
     /// Lets only one request probe the tunnels to the peers at a time.
     probe_lock: Mutex<()>,
@@ -132,8 +134,8 @@ impl Api {
         Self { upgrade_sender: Some(upgrades), ..self }
     }
 
-    /// Serves clients until `shutdown` is notified, lets pending responses finish and returns the socket.
-    /// Must run in a [`LocalSet`](tokio::task::LocalSet).
+    /// Serves clients until `shutdown` is notified, lets pending responses finish and returns the
+    /// socket. Must run in a [`LocalSet`](tokio::task::LocalSet).
     pub async fn serve(self, socket: Socket, shutdown: Rc<Notify>) -> Socket {
         let api = Rc::new(self);
         let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
@@ -145,7 +147,8 @@ impl Api {
             };
             tokio::select! {
                 biased;
-                // Check for shutdown before accepting: after a hot restart, the new process must get all further clients.
+                // Check for shutdown before accepting: after a hot restart, the new process must
+                // get all further clients.
                 () = shutdown.notified() => break,
                 Some(_) = clients.join_next() => {}
                 (next_client, permit) = next_client => match next_client {
@@ -186,7 +189,8 @@ impl Api {
         let mut connection = pin!(http_server().serve_connection(TokioIo::new(stream), service));
         let result = match tokio::time::timeout(CLIENT_TIMEOUT, &mut connection).await {
             Ok(result) => result,
-            // Streamed responses are exempt from this timeout: they have their own for a client that stops reading.
+            // Streamed responses are exempt from this timeout: they have their own for a client
+            // that stops reading.
             Err(_) if is_streaming.get() => connection.await,
             Err(_) => return,
         };

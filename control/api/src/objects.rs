@@ -39,7 +39,8 @@ impl Api {
         let retry_body = removal_pending.then(|| body.clone());
         let result = self.daemon.borrow_mut().create(kind, body);
         let name = match (result, retry_body) {
-            // A service that is still draining after its removal keeps its name, addresses and ports, so wait until it is gone and retry.
+            // A service that is still draining after its removal keeps its name, addresses and
+            // ports, so wait until it is gone and retry.
             (Err(_), Some(body)) => {
                 self.wait_for_service_removals().await;
                 self.daemon.borrow_mut().create(kind, body)?
@@ -90,7 +91,8 @@ impl Api {
         Ok(ApiResponse::empty())
     }
 
-    /// Fails unless a new endpoint would get its addresses. Like a new endpoint, it may lease a block from the cluster's managers.
+    /// Fails unless a new endpoint would get its addresses. Like a new endpoint, it may lease a
+    /// block from the cluster's managers.
     pub(crate) async fn check_addresses(&self, network: &str) -> Reply {
         self.daemon.borrow().inspect(Kind::Network, network)?;
         for _ip_version in 0..2 {
@@ -133,8 +135,9 @@ impl Api {
         Ok(())
     }
 
-    /// Commits to the cluster the change that `compute` returns for the object's current revision. Returns
-    /// false if `compute` returns no change, which means that the object does not belong to the cluster.
+    /// Commits to the cluster the change that `compute` returns for the object's current revision.
+    /// Returns false if `compute` returns no change, which means that the object does not belong to
+    /// the cluster.
     async fn change_catalog(
         &self,
         kind: Kind,
@@ -173,14 +176,14 @@ impl Api {
                 tracing::warn!(name, error, "the service still belongs to this host");
                 Ok(())
             }
-            // It is not an error if another host defined the service first: the local service is then replaced, or overrides it on this
-            // host.
+            // It is not an error if another host defined the service first: the local service is
+            // then replaced, or overrides it on this host.
             result => result.map(drop).map_err(|error| self.grant_error(&error)),
         }
     }
 
-    /// Asks the managers to apply `change` if the object is still at `revision`, and returns false if it is not. In both cases, waits for
-    /// the object's new revision to reach this host.
+    /// Asks the managers to apply `change` if the object is still at `revision`, and returns false
+    /// if it is not. In both cases, waits for the object's new revision to reach this host.
     async fn commit(
         &self,
         change: &CatalogChange,

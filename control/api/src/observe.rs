@@ -1,5 +1,5 @@
-//! `/v1/observe`: streams the connection log as JSON lines. While a client follows it, the endpoints that it selects are logged even
-//! if they have no rules.
+//! `/v1/observe`: streams the connection log as JSON lines. While a client follows it, the
+//! endpoints that it selects are logged even if they have no rules.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -26,7 +26,8 @@ pub(crate) fn param(query: Option<&str>, key: &str) -> Option<String> {
     Some(percent_decode_str(&text).decode_utf8().ok()?.into_owned())
 }
 
-/// Parses the value of `key` as a number; `None` if the key is absent. A value that is not a number gives status 400.
+/// Parses the value of `key` as a number; `None` if the key is absent. A value that is not a number
+/// gives status 400.
 pub(crate) fn parse_number<T: FromStr>(
     query: Option<&str>,
     key: &str,

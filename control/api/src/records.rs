@@ -19,9 +19,11 @@ use tokio::time::sleep;
 use super::response::{ApiResponse, NDJSON_TYPE, Reply};
 use super::{Api, CLIENT_TIMEOUT, body, query};
 
-/// Maximum number of clients that watch a table. It is below the API's client limit, because each holds a connection open.
+/// Maximum number of clients that watch a table. It is below the API's client limit, because each
+/// holds a connection open.
 pub(crate) const MAX_WATCHERS: usize = 32;
-/// Changes within this interval are sent to a watching client in one batch, to limit its load on the control thread.
+/// Changes within this interval are sent to a watching client in one batch, to limit its load on
+/// the control thread.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 const EVENT_QUEUE_LEN: usize = 64;
 
@@ -139,7 +141,8 @@ struct Watch {
 }
 
 impl Watch {
-    /// Streams the table's changes until the client disconnects, the daemon stops or the network is removed.
+    /// Streams the table's changes until the client disconnects, the daemon stops or the network is
+    /// removed.
     async fn run(self) -> Option<()> {
         let mut changes = self.daemon.upgrade()?.borrow().watch_tables();
         let mut last_table = self.send_changes(&Table::new()).await?;

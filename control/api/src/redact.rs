@@ -1,5 +1,5 @@
-//! Hides container labels from read-only clients and from the metrics. A label may hold a secret, and the hash that stands for one can be
-//! tested against guesses, so both forms are hidden.
+//! Hides container labels from read-only clients and from the metrics. A label may hold a secret,
+//! and the hash that stands for one can be tested against guesses, so both forms are hidden.
 
 use config::Selectors;
 use config::container::is_label;
@@ -7,12 +7,14 @@ use serde_json::Value;
 
 use crate::response::ApiResponse;
 
-/// Replaces a selector. It is a valid name, so that clients can still parse the response, and no label is encoded as it.
+/// Replaces a selector. It is a valid name, so that clients can still parse the response, and no
+/// label is encoded as it.
 const PLACEHOLDER: &str = "hidden._label";
 /// Replaces the labels in an access rule.
 const RULE_PLACEHOLDER: &str = "label:hidden=";
 
-/// Removes an endpoint's selectors from a response, and replaces selectors elsewhere, as in a service's backends or a message.
+/// Removes an endpoint's selectors from a response, and replaces selectors elsewhere, as in a
+/// service's backends or a message.
 pub(crate) fn response(mut response: ApiResponse) -> ApiResponse {
     if let Some(Value::Object(object)) = response.json_mut() {
         object.remove(Selectors::KEY);

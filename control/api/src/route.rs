@@ -155,10 +155,12 @@ impl Api {
 }
 
 impl<'a> Target<'a> {
-    /// The minimum role that a request needs. Read-only clients must not see packet contents or keys.
+    /// The minimum role that a request needs. Read-only clients must not see packet contents or
+    /// keys.
     fn min_role(&self, method: &Method) -> Role {
         match self {
-            // Binding a cluster member to a swarm node requires root, because it can promote that member to manager.
+            // Binding a cluster member to a swarm node requires root, because it can promote that
+            // member to manager.
             Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
             Self::Cluster("backup" | "recover" | "rotate-ca") => Role::Root,
             Self::Topic(_)
@@ -229,7 +231,9 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Responds with the data of a `heddle show` topic. With `?names=containers`, the names of containers replace those of their endpoints. `?names=user` also gives Docker's names for networks.
+/// Responds with the data of a `heddle show` topic. With `?names=containers`, the names of
+/// containers replace those of their endpoints. `?names=user` also gives Docker's names for
+/// networks.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let response = topic_response(daemon, topic, query)?;
     let model = daemon.switch().inventory.model();

@@ -38,7 +38,8 @@ pub struct Status {
     pub containers: Vec<ContainerStatus>,
     /// The services, without the published ports of single containers.
     pub services: Vec<ServiceStatus>,
-    /// What does not work. `heddle status` adds those checks of `heddle doctor` that send no probes.
+    /// What does not work. `heddle status` adds those checks of `heddle doctor` that send no
+    /// probes.
     pub problems: Vec<Check>,
 }
 

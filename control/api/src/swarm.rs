@@ -1,4 +1,5 @@
-//! `/v1/swarm`: receives Docker swarm state (services, tasks, nodes, addresses) from heddle's Docker integration.
+//! `/v1/swarm`: receives Docker swarm state (services, tasks, nodes, addresses) from heddle's
+//! Docker integration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +17,8 @@ use serde_json::Value;
 use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
-/// Maximum number of services that one request changes, so that it finishes within the client's timeout.
+/// Maximum number of services that one request changes, so that it finishes within the client's
+/// timeout.
 const MAX_SERVICE_CHANGES: usize = 64;
 
 /// The body of `tasks`.

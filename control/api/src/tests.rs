@@ -20,7 +20,8 @@ use crate::show::Topic;
 pub(crate) const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
     [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n";
 
-/// Starts a daemon and its API server with the configuration text `file`, runs `client`, and stops them.
+/// Starts a daemon and its API server with the configuration text `file`, runs `client`, and stops
+/// them.
 pub(crate) fn with_server<F: Future<Output = ()>>(
     file: &str,
     client: impl FnOnce(Client, Rc<RefCell<Daemon>>) -> F,
@@ -256,7 +257,8 @@ fn arb_json() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Returns a function that passes a request with a given role straight to the handler, without a socket, and returns the HTTP status.
+/// Returns a function that passes a request with a given role straight to the handler, without a
+/// socket, and returns the HTTP status.
 fn status_handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
     let TestDaemon { daemon, directory } = TestDaemon::new(CONFIG);
     let api = Api::new(Rc::new(RefCell::new(daemon)));

@@ -81,7 +81,8 @@ fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, A
 }
 
 impl Trace {
-    /// Streams traces until the client disconnects or the count is reached. Dropping the ring readers then stops tracing in the workers.
+    /// Streams traces until the client disconnects or the count is reached. Dropping the ring
+    /// readers then stops tracing in the workers.
     async fn run(mut self) {
         let (mut names, mut labels) = Default::default();
         let mut names_read_at: Option<Instant> = None;
@@ -112,7 +113,8 @@ impl Trace {
         packets.collect()
     }
 
-    /// Sends one packet's trace. Returns false if the packet count is reached or the client is gone.
+    /// Sends one packet's trace. Returns false if the packet count is reached or the client is
+    /// gone.
     async fn send_packet(&mut self, packet: Value) -> bool {
         if self.remaining_packets == Some(0) {
             return false;

@@ -19,11 +19,13 @@ pub(crate) struct Upgrade {
 }
 
 impl Api {
-    /// Performs the hot restart, and responds with its report or its error. It requires root, since the client chooses the executable.
+    /// Performs the hot restart, and responds with its report or its error. It requires root, since
+    /// the client chooses the executable.
     pub(crate) async fn upgrade(&self, body: Value) -> Reply {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
-        // Without a receiver, the request is dropped together with its reply channel, so the await below fails.
+        // Without a receiver, the request is dropped together with its reply channel, so the await
+        // below fails.
         let sender = self.upgrade_sender.as_ref();
         let _ = sender.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;

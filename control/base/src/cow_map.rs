@@ -13,8 +13,8 @@ const MAX_CHUNK_LEN: usize = 128;
 
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
-/// An ordered map, stored as a list of non-empty chunks. A change copies one chunk and, if a clone shares it, the list of chunks, which has
-/// about one pointer per hundred entries.
+/// An ordered map, stored as a list of non-empty chunks. A change copies one chunk and, if a clone
+/// shares it, the list of chunks, which has about one pointer per hundred entries.
 #[derive(Debug, Clone)]
 pub struct Map<K, V> {
     chunks: Arc<Vec<Chunk<K, V>>>,
@@ -205,7 +205,8 @@ impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
     /// If a key occurs more than once, its last value is kept.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
-        // The sort is stable and `dedup_by` keeps the first of equal keys, so reversing makes the last value win.
+        // The sort is stable and `dedup_by` keeps the first of equal keys, so reversing makes the
+        // last value win.
         entries.reverse();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
         entries.dedup_by(|(a, _), (b, _)| a == b);
@@ -226,7 +227,8 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for Map<K, V> {
     }
 }
 
-/// Two maps are equal if their entries are equal, regardless of how the entries are split into chunks.
+/// Two maps are equal if their entries are equal, regardless of how the entries are split into
+/// chunks.
 impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
@@ -277,7 +279,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the map with a `BTreeMap` under random edits, and checks that a clone is unaffected by later edits.
+        /// Compares the map with a `BTreeMap` under random edits, and checks that a clone is
+        /// unaffected by later edits.
         #[test]
         fn map_behaves_like_a_btree_map(
             initial in prop::collection::vec((0u16..1024, any::<u32>()), 0..800),

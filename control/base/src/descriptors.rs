@@ -1,4 +1,5 @@
-//! Lists of file descriptors that are passed to another process together with a message. The message refers to them by index.
+//! Lists of file descriptors that are passed to another process together with a message. The
+//! message refers to them by index.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 

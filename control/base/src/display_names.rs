@@ -44,7 +44,8 @@ impl LogNames {
     }
 }
 
-/// Replaces each word for which `name_of` has a name, also in the service names of published ports (`ENDPOINT-INDEX`).
+/// Replaces each word for which `name_of` has a name, also in the service names of published ports
+/// (`ENDPOINT-INDEX`).
 pub fn replace<'n>(text: &str, name_of: impl Fn(&str) -> Option<&'n String>) -> String {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter);
     let mut replaced = String::with_capacity(text.len());

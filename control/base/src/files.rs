@@ -12,13 +12,15 @@ const FILE_MODE: u32 = 0o600;
 pub trait Directory {
     /// Reads a file.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
-    /// Creates a new file. Its content is durable on return, but its directory entry only after [`sync`](Self::sync).
+    /// Creates a new file. Its content is durable on return, but its directory entry only after
+    /// [`sync`](Self::sync).
     fn create(&self, name: &str, text: &str) -> io::Result<()>;
     /// Renames a file, replacing any file called `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes the file `name`.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Syncs the directory itself, which makes earlier file creations, renames and removals durable.
+    /// Syncs the directory itself, which makes earlier file creations, renames and removals
+    /// durable.
     fn sync(&self) -> io::Result<()>;
 }
 

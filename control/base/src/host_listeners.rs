@@ -17,8 +17,8 @@ const SOCKET_TABLES: [(&str, u8); 4] = [
 ];
 /// The state of a listening TCP socket (`include/net/tcp_states.h`).
 const STATE_LISTEN: &str = "0A";
-/// The states of a TCP socket whose handshake is over and that may still send or receive: `ESTABLISHED`, `FIN_WAIT1`, `FIN_WAIT2` and
-/// `CLOSE_WAIT`.
+/// The states of a TCP socket whose handshake is over and that may still send or receive:
+/// `ESTABLISHED`, `FIN_WAIT1`, `FIN_WAIT2` and `CLOSE_WAIT`.
 const OPEN_STATES: [&str; 4] = ["01", "04", "05", "08"];
 const PORT_RANGE_SYSCTL: &str = "net/ipv4/ip_local_port_range";
 /// The state of a UDP socket that is not connected (`TCP_CLOSE`).
@@ -73,15 +73,17 @@ pub fn listeners() -> Vec<Listener> {
     socket_rows().filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
-/// Like [`listeners`], but only for UDP. It skips the TCP tables, so its cost does not grow with the number of TCP connections.
+/// Like [`listeners`], but only for UDP. It skips the TCP tables, so its cost does not grow with
+/// the number of TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
     let udp_tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
     let rows = udp_tables.flat_map(read_table);
     rows.filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
-/// The open TCP connections in the calling thread's network namespace. The local end is the server if its port has a listener, and
-/// otherwise the client if its port is ephemeral. Connections with neither are left out, since the kernel does not report their direction.
+/// The open TCP connections in the calling thread's network namespace. The local end is the server
+/// if its port has a listener, and otherwise the client if its port is ephemeral. Connections with
+/// neither are left out, since the kernel does not report their direction.
 pub fn tcp_connections() -> Vec<TcpConnection> {
     let text = ["tcp", "tcp6"].map(read_text).concat();
     let listeners = text.lines().filter_map(|line| parse_row(line, protocol::TCP));
@@ -114,7 +116,8 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
     socket_rows().find(is_port_listener)?.0.owner()
 }
 
-/// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
+/// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they
+/// overlap the ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     let range = read_port_range();
     let range = range.trim();
@@ -157,7 +160,8 @@ fn parse_socket(column: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(parse_address(address)?, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Parses a row such as `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
+/// Parses a row such as
+/// `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
 fn parse_row(line: &str, protocol: u8) -> Option<SocketRow> {
     let mut columns = line.split_ascii_whitespace();
     let address = parse_socket(columns.nth(1)?)?;

@@ -1,7 +1,9 @@
 //! Building blocks of the control plane that know nothing about networks: files, service threads,
-//! sandboxing, TLS, Unix sockets and a copy-on-write map. Every other crate under `control/` may use it.
+//! sandboxing, TLS, Unix sockets and a copy-on-write map. Every other crate under `control/` may
+//! use it.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod clock;

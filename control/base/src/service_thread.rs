@@ -13,7 +13,8 @@ pub struct ServiceThread<Request> {
 }
 
 impl<Request: Send + 'static> ServiceThread<Request> {
-    /// Starts a thread called `name`, which runs `work` with the receiving end of the request channel.
+    /// Starts a thread called `name`, which runs `work` with the receiving end of the request
+    /// channel.
     pub fn start(
         name: &str,
         work: impl FnOnce(UnboundedReceiver<Request>) + Send + 'static,

@@ -37,7 +37,8 @@ pub struct TlsEndpoint {
 struct CertResolver(RwLock<Arc<CertifiedKey>>);
 
 impl TlsEndpoint {
-    /// Creates a TLS configuration that presents the certificate `certified` and negotiates `alpn_protocol` by ALPN.
+    /// Creates a TLS configuration that presents the certificate `certified` and negotiates
+    /// `alpn_protocol` by ALPN.
     pub fn new(certified: CertifiedKey, alpn_protocol: &'static [u8]) -> Self {
         let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
         let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
@@ -108,7 +109,8 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Implements the handshake signature checks, which are the same in the client and the server verifier.
+/// Implements the handshake signature checks, which are the same in the client and the server
+/// verifier.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(

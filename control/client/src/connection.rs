@@ -99,7 +99,8 @@ impl Client {
                         if std::mem::replace(&mut was_interrupted, true) {
                             return Ok(());
                         }
-                        // The response status of the DELETE request is ignored, because the stream may have ended already.
+                        // The response status of the DELETE request is ignored, because the stream
+                        // may have ended already.
                         let _ = self.async_client.send(Method::DELETE, path, None).await?;
                     }
                 }

@@ -1,5 +1,5 @@
-//! The client side of heddle's API, for the command line and the container plugins: requests over the
-//! Unix socket, their typed bodies and errors, and the flags that describe a service.
+//! The client side of heddle's API, for the command line and the container plugins: requests over
+//! the Unix socket, their typed bodies and errors, and the flags that describe a service.
 //!
 //! Other programs are meant to control heddle with [`Client`] and [`AsyncClient`].
 #![forbid(unsafe_code)]

@@ -11,7 +11,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// The settings of a configuration table such as `[[network]]`, as an unvalidated JSON object. The daemon validates them.
+/// The settings of a configuration table such as `[[network]]`, as an unvalidated JSON object. The
+/// daemon validates them.
 pub type Keys = Map<String, Value>;
 
 /// A network.
@@ -42,21 +43,23 @@ pub struct Network {
     pub vni: Option<u32>,
     /// The names of its endpoints on this host.
     pub endpoints: Vec<String>,
-    /// The network's whole JSON object, including the fields above, for comparison with the user's free-form options.
+    /// The network's whole JSON object, including the fields above, for comparison with the user's
+    /// free-form options.
     #[serde(skip)]
     pub keys: Keys,
 }
 
 impl Network {
-    /// Whether the network's flows can be offloaded to the kernel, which a parent device with `io = "af_xdp"`
-    /// prevents. In an encrypted network, only flows that stay on this host are offloaded.
+    /// Whether the network's flows can be offloaded to the kernel, which a parent device with
+    /// `io = "af_xdp"` prevents. In an encrypted network, only flows that stay on this host are
+    /// offloaded.
     pub fn has_offload(&self) -> bool {
         let has_af_xdp = self.keys.get("io").is_some_and(|io| io == "af_xdp");
         !(self.parent.is_some() && has_af_xdp)
     }
 
-    /// The device type for a new container: a veth if flows can be offloaded, and otherwise a TAP, which is about 5 % faster without
-    /// offload.
+    /// The device type for a new container: a veth if flows can be offloaded, and otherwise a TAP,
+    /// which is about 5 % faster without offload.
     pub fn endpoint_kind(&self) -> EndpointKind {
         if self.has_offload() { EndpointKind::Veth } else { EndpointKind::Tap }
     }
@@ -143,7 +146,8 @@ pub struct EndpointSpec<'a> {
     /// Rate limits by direction, `ingress` or `egress`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<&'a str, RateLimit>,
-    /// Whether the endpoint may take its static addresses even if they were released so recently that they are still held back from reuse.
+    /// Whether the endpoint may take its static addresses even if they were released so recently
+    /// that they are still held back from reuse.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reuse: bool,
     /// Whether the daemon allocates addresses.

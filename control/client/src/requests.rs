@@ -1,5 +1,5 @@
-//! Typed API requests. A look-up returns `None` for an object that does not exist, and deleting such
-//! an object succeeds.
+//! Typed API requests. A look-up returns `None` for an object that does not exist, and deleting
+//! such an object succeeds.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,8 +32,8 @@ impl AsyncClient {
         Ok(json.map(Network::from_keys).transpose()?)
     }
 
-    /// Fails if a new endpoint would get no address in a network. It succeeds for a network that does not exist, and with a daemon
-    /// before version 0.4.0.
+    /// Fails if a new endpoint would get no address in a network. It succeeds for a network that
+    /// does not exist, and with a daemon before version 0.4.0.
     pub async fn check_addresses(&self, network: &str) -> Result<(), Error> {
         let path = format!("/v1/networks/{network}/check-addresses");
         match self.call(Method::POST, &path, None).await {
@@ -131,7 +131,8 @@ impl AsyncClient {
         self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await
     }
 
-    /// Creates an endpoint. The inner `Err` means that the endpoint exists but its device could not be opened, and gives the reason.
+    /// Creates an endpoint. The inner `Err` means that the endpoint exists but its device could not
+    /// be opened, and gives the reason.
     pub async fn create_and_open_endpoint(
         &self,
         spec: &EndpointSpec<'_>,
@@ -213,7 +214,8 @@ impl AsyncClient {
         self.call(Method::POST, "/v1/services", Some(&json!(spec))).await.map(drop)
     }
 
-    /// Updates the settings named in `keys` to their values in `spec`, or resets them if `spec` has none. A missing service is ignored.
+    /// Updates the settings named in `keys` to their values in `spec`, or resets them if `spec` has
+    /// none. A missing service is ignored.
     pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
         let values = json!(spec);
         let path = format!("/v1/services/{}", spec.name);

@@ -1,4 +1,5 @@
-//! The flags of `heddle service create`. Labels of Docker swarm services are parsed as the same flags.
+//! The flags of `heddle service create`. Labels of Docker swarm services are parsed as the same
+//! flags.
 
 use clap::{Args, Parser};
 use config::container::label_alias;
@@ -79,7 +80,8 @@ impl ServiceKeys {
         ])
     }
 
-    /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or else the full list from `--backend`.
+    /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or
+    /// else the full list from `--backend`.
     fn backends_json(&self) -> Option<Value> {
         let removals = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
         let to_entry = |Backend { name, keys }: &Backend| (backend_name(name), json!(keys));
@@ -112,12 +114,14 @@ impl Backend {
     }
 }
 
-/// The API's name for a backend. A label such as `app=web` is converted to the endpoint alias that represents it.
+/// The API's name for a backend. A label such as `app=web` is converted to the endpoint alias that
+/// represents it.
 pub fn backend_name(text: &str) -> String {
     text.split_once('=').map_or_else(|| text.to_owned(), |(key, value)| label_alias(key, value))
 }
 
-/// Parses `heddle service create` flags, given as name and value without the leading dashes, into a service's settings.
+/// Parses `heddle service create` flags, given as name and value without the leading dashes, into a
+/// service's settings.
 pub fn parse_flags<'f>(
     flags: impl Iterator<Item = (&'f str, &'f str)>,
 ) -> Result<Map<String, Value>, FlagError> {

@@ -35,13 +35,14 @@ use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// The number of hosts in the fuzzed cluster. Host 1 receives all fuzz input.
 const HOST_COUNT: u64 = 5;
-/// The boot epoch (restart counter) of the fuzzed host. The host accepts most gossip messages only if they carry this value.
+/// The boot epoch (restart counter) of the fuzzed host. The host accepts most gossip messages only
+/// if they carry this value.
 const BOOT_EPOCH: u64 = 7;
 /// An upper bound of the messages that one input and the due timers may cause.
 const MAX_MESSAGES_PER_INPUT: usize = 64;
 
-/// Feeds gossip messages to a failure detector. Each is preceded by a delay (one byte, in units of 10
-/// ms) and its length (two bytes).
+/// Feeds gossip messages to a failure detector. Each is preceded by a delay (one byte, in units of
+/// 10 ms) and its length (two bytes).
 ///
 /// # Panics
 /// If the detector sends too many messages, or sends to or reports a non-member.
@@ -73,8 +74,8 @@ pub fn hear(mut script: &[u8]) {
     }
 }
 
-/// Parses each line of JSON as every kind of RPC message, and applies allocation requests, membership
-/// changes and record updates.
+/// Parses each line of JSON as every kind of RPC message, and applies allocation requests,
+/// membership changes and record updates.
 ///
 /// # Panics
 /// If an unsigned record set is accepted, or the resulting state does not survive serialization.
@@ -112,7 +113,8 @@ pub fn serve(script: &str) {
         round_trip::<AppendEntriesResponse<HostId>>(line);
         round_trip::<VoteResponse<HostId>>(line);
         round_trip::<SnapshotResponse<HostId>>(line);
-        // Any member can sign arbitrary records of its own, so the record decoder must handle any input.
+        // Any member can sign arbitrary records of its own, so the record decoder must handle any
+        // input.
         if let Some((item, text)) = round_trip::<Item>(line).zip(round_trip::<Box<RawValue>>(line))
         {
             let mut records = Records::default();

@@ -2,8 +2,8 @@
 //! services. Managers agree on members and allocations with Raft, hosts sync signed records with
 //! each other, and SWIM gossip detects failed hosts.
 //!
-//! Everything runs on the cluster thread, which the daemon uses through [`Thread`]. Gossip alone has
-//! a second thread, so that a host that waits for its disk is not declared dead.
+//! Everything runs on the cluster thread, which the daemon uses through [`Thread`]. Gossip alone
+//! has a second thread, so that a host that waits for its disk is not declared dead.
 //!
 //! | module | contents |
 //! |---|---|
@@ -20,7 +20,8 @@
 //!
 //! Hosts of two versions interoperate during an upgrade; see [`state::version`].
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod epoch;

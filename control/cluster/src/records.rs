@@ -1,18 +1,20 @@
 //! The records that each host publishes to the hosts that share a network with it: its endpoints,
-//! its services, the backends that fail its health checks, and plugin data. The daemon produces and consumes
-//! them; the cluster thread replicates them.
+//! its services, the backends that fail its health checks, and plugin data. The daemon produces and
+//! consumes them; the cluster thread replicates them.
 //!
-//! A host signs one record set per network, so others can relay it but not modify it. A sync response
-//! covers the replica up to a version, and the next one starts there. After an interruption or a quiet
-//! period, two hosts compare the versions of their sets. In a network of up to 200 other hosts, a host
-//! asks each for its own set; in a larger one it asks a few relays for all sets. The managers assign
-//! membership epochs, so a relay cannot bring back what a host had before it left a network.
+//! A host signs one record set per network, so others can relay it but not modify it. A sync
+//! response covers the replica up to a version, and the next one starts there. After an
+//! interruption or a quiet period, two hosts compare the versions of their sets. In a network of up
+//! to 200 other hosts, a host asks each for its own set; in a larger one it asks a few relays for
+//! all sets. The managers assign membership epochs, so a relay cannot bring back what a host had
+//! before it left a network.
 //!
 //! Each stage from one host's model to another's tables holds the full state, not a queue of events
-//! that could lose one. The state is in copy-on-write maps, whose comparison visits only what differs,
-//! and a change rehashes one leaf of the signed set. The cost of a change is therefore independent of
-//! the number of records, with three exceptions: a change of networks or members, a change of a service
-//! while others are inactive, and a network's sorted service rows, which are copied whole.
+//! that could lose one. The state is in copy-on-write maps, whose comparison visits only what
+//! differs, and a change rehashes one leaf of the signed set. The cost of a change is therefore
+//! independent of the number of records, with three exceptions: a change of networks or members, a
+//! change of a service while others are inactive, and a network's sorted service rows, which are
+//! copied whole.
 
 pub(crate) mod relays;
 pub(crate) mod replica;
@@ -53,7 +55,8 @@ pub struct EndpointRecord {
 pub struct Service {
     /// The network's VNI.
     pub vni: u32,
-    /// The service's configuration, with the keys of `[[service]]`. Its `network` is the owning host's name for the network.
+    /// The service's configuration, with the keys of `[[service]]`. Its `network` is the owning
+    /// host's name for the network.
     pub body: Value,
 }
 
@@ -68,7 +71,8 @@ pub struct FailingBackend {
     pub backend: String,
 }
 
-/// A key-value record of plugin data that an API client has stored on a host, for replication to the network's other hosts.
+/// A key-value record of plugin data that an API client has stored on a host, for replication to
+/// the network's other hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataRecord {
     /// The network's VNI.
@@ -95,7 +99,8 @@ pub enum Item {
     Data(DataRecord),
 }
 
-/// All records of a host, by key and VNI. Cloning is cheap, and so is comparing with an earlier clone.
+/// All records of a host, by key and VNI. Cloning is cheap, and so is comparing with an earlier
+/// clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records(Map<(String, u32), Arc<Item>>);
 
@@ -104,12 +109,13 @@ pub struct Records(Map<(String, u32), Arc<Item>>);
 pub struct RemoteRecords {
     /// The remote host's endpoints, services, failing backends and plugin data.
     pub records: Records,
-    /// The VNIs of shared networks for which the remote host's records have not arrived yet. Records cached from before a restart stay
-    /// valid there.
+    /// The VNIs of shared networks for which the remote host's records have not arrived yet.
+    /// Records cached from before a restart stay valid there.
     pub awaited: BTreeSet<u32>,
     /// Whether some of the remote host's records were dropped for exceeding the size limit.
     pub is_cut: bool,
-    /// Provides backpressure: sync with the remote host pauses until the receiver has applied the records and dropped this sender.
+    /// Provides backpressure: sync with the remote host pauses until the receiver has applied the
+    /// records and dropped this sender.
     pub hold: Option<oneshot::Sender<()>>,
 }
 
@@ -186,7 +192,8 @@ impl Records {
         self.endpoints_from("")
     }
 
-    /// The endpoint records with this name. An endpoint that moves between networks may briefly have a record in both.
+    /// The endpoint records with this name. An endpoint that moves between networks may briefly
+    /// have a record in both.
     pub fn endpoints_called(&self, name: &str) -> impl Iterator<Item = &EndpointRecord> {
         self.endpoints_from(name).take_while(move |record| record.name == name)
     }
@@ -218,12 +225,14 @@ impl Records {
         }
     }
 
-    /// The records that differ from `before`, each with `true` if it was added or changed, and `false` if it was removed.
+    /// The records that differ from `before`, each with `true` if it was added or changed, and
+    /// `false` if it was removed.
     pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a Item, bool)> {
         self.0.changes(&before.0).filter_map(|(_, old, new)| Some((&**new.or(old)?, new.is_some())))
     }
 
-    /// Stores the JSON record `text` under `key` and `vni`. If `text` is `None`, invalid or for another key or VNI, the entry is removed.
+    /// Stores the JSON record `text` under `key` and `vni`. If `text` is `None`, invalid or for
+    /// another key or VNI, the entry is removed.
     pub(crate) fn apply_encoded(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
         let item = text.and_then(|text| serde_json::from_str::<Item>(text.get()).ok());
         match item.filter(|item| item.vni() == vni && item.key() == key) {
@@ -272,7 +281,8 @@ impl LocalRecordsWatch {
         self.0.subscribe()
     }
 
-    /// Waits until this host has published a set of networks that differs from `known`, and returns it.
+    /// Waits until this host has published a set of networks that differs from `known`, and returns
+    /// it.
     pub(crate) async fn changed_networks(&self, known: Option<&BTreeSet<u32>>) -> BTreeSet<u32> {
         let mut updates = self.subscribe();
         let is_changed = |local: &Option<Rc<LocalRecords>>| {

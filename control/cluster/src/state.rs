@@ -53,7 +53,8 @@ pub enum RaftOperation {
         /// Whether a new key is requested ahead of schedule.
         is_wished: bool,
     },
-    /// A forced [`Self::Turn`] under a new name, so that tests have a command which the previous version lacks.
+    /// A forced [`Self::Turn`] under a new name, so that tests have a command which the previous
+    /// version lacks.
     #[cfg(feature = "next")]
     Renew(SecretString),
 }
@@ -76,7 +77,8 @@ pub struct Request {
 pub struct Session {
     /// Higher than that of every earlier session.
     pub generation: u64,
-    /// A random number that distinguishes this run from earlier ones, whose requests may still be in flight.
+    /// A random number that distinguishes this run from earlier ones, whose requests may still be
+    /// in flight.
     pub start: u64,
 }
 
@@ -141,15 +143,16 @@ struct LastReply {
 }
 
 impl Request {
-    /// The request by which the leader associates a newly joined host with the Docker swarm node named in its join token.
+    /// The request by which the leader associates a newly joined host with the Docker swarm node
+    /// named in its join token.
     pub(crate) fn bind_swarm_node(host: HostId, node: SwarmObject) -> Self {
         let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
         let session = Session { generation: 0, start: 0 };
         Self { host: LEADER_PSEUDO_ID, session, serial: 0, asks }
     }
 
-    /// How many operations from the start of `ops` fit into one request. A request may hold only one [large](AllocRequest::is_long)
-    /// operation.
+    /// How many operations from the start of `ops` fit into one request. A request may hold only
+    /// one [large](AllocRequest::is_long) operation.
     pub(crate) fn batch_length<'a>(ops: impl Iterator<Item = &'a AllocRequest>) -> usize {
         let mut large_ops = 0;
         let fits_batch = |op: &&AllocRequest| {
@@ -262,7 +265,8 @@ impl State {
                 return Reply::Late { generation };
             }
         }
-        // A request may arrive after its host's removal. It gets no grants, because nothing would release them.
+        // A request may arrive after its host's removal. It gets no grants, because nothing would
+        // release them.
         if self.roster.was_dismissed(host) {
             return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); asks.len()] };
         }
@@ -296,7 +300,8 @@ impl State {
 
     fn change_catalog(&mut self, caller: HostId, change: CatalogChange) -> AllocResult {
         let role_of = |host| self.roster.members().get(&host).map(|member| member.role);
-        // Only managers may associate a member with a Docker swarm node, because that node's role determines the member's role.
+        // Only managers may associate a member with a Docker swarm node, because that node's role
+        // determines the member's role.
         if let CatalogChange::BindNode { host, .. } = change
             && (caller != LEADER_PSEUDO_ID && role_of(caller) != Some(Role::Manager)
                 || role_of(host).is_none())
@@ -319,8 +324,9 @@ fn changes_view(op: &AllocRequest) -> bool {
 }
 
 impl Clock {
-    /// Advances the cluster time by the time since the previous leader timestamp, and returns it. A leader with a wrong clock can make the
-    /// cluster time jump forward once, but cannot stop it or set it back.
+    /// Advances the cluster time by the time since the previous leader timestamp, and returns it. A
+    /// leader with a wrong clock can make the cluster time jump forward once, but cannot stop it or
+    /// set it back.
     fn advance(&mut self, time: Duration) -> Duration {
         self.now += time.saturating_sub(self.last_timestamp);
         self.last_timestamp = time;

@@ -44,7 +44,8 @@ struct Scenario {
     /// The rate of endpoint changes, and for how long they are made.
     changes_per_second: u64,
     time: Duration,
-    /// The percentage of simulated changes that move a host to other networks. The rest change endpoints.
+    /// The percentage of simulated changes that move a host to other networks. The rest change
+    /// endpoints.
     network_change_percent: u32,
     idle_time: Duration,
 }
@@ -86,7 +87,8 @@ const FULL_SCENARIO: Scenario = Scenario {
 
 /// The share of requests that fail, and of responses that are replayed or forged, per thousand.
 const FAULTS_PER_THOUSAND: u32 = 5;
-/// The fault-free period at the end of a run. It is long enough for one sync request to finish and the next to start.
+/// The fault-free period at the end of a run. It is long enough for one sync request to finish and
+/// the next to start.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -96,7 +98,8 @@ struct World {
     network_members: RefCell<NetworkMembers>,
     /// The owner of every endpoint so far, by name.
     owners: RefCell<BTreeMap<String, HostId>>,
-    /// The removed or forged endpoints that hosts wrongly accepted. They are collected here, because a panic in a task would go unnoticed.
+    /// The removed or forged endpoints that hosts wrongly accepted. They are collected here,
+    /// because a panic in a task would go unnoticed.
     violations: RefCell<Vec<(HostId, EndpointRecord)>>,
     partitioned: RefCell<BTreeSet<HostId>>,
     /// The propagation delay of each change to each host.
@@ -110,13 +113,16 @@ struct World {
 
 #[derive(Default)]
 struct Host {
-    /// The host's endpoints by VNI and name, each with a change count and the time of its last change.
+    /// The host's endpoints by VNI and name, each with a change count and the time of its last
+    /// change.
     endpoints: BTreeMap<(u32, String), (u32, Instant)>,
     networks: BTreeSet<u32>,
-    /// When the host last changed its networks. Records from before then are left out of the propagation delay.
+    /// When the host last changed its networks. Records from before then are left out of the
+    /// propagation delay.
     networks_changed_at: Option<Instant>,
     remote_records: BTreeMap<HostId, Records>,
-    /// The owner, name and MAC address of each endpoint whose removal this host has seen in its current networks.
+    /// The owner, name and MAC address of each endpoint whose removal this host has seen in its
+    /// current networks.
     seen_removed: BTreeSet<(HostId, String, String)>,
 }
 
@@ -125,7 +131,8 @@ impl Host {
         self.endpoints.iter().map(|((vni, name), (number, _))| record(*vni, name, *number))
     }
 
-    /// When `endpoint` was last changed; `None` if the record is outdated or the endpoint was removed.
+    /// When `endpoint` was last changed; `None` if the record is outdated or the endpoint was
+    /// removed.
     fn changed_at(&self, endpoint: &EndpointRecord) -> Option<Instant> {
         let (number, time) = self.endpoints.get(&(endpoint.vni, endpoint.name.clone()))?;
         (record(endpoint.vni, &endpoint.name, *number) == *endpoint).then_some(*time)
@@ -181,7 +188,8 @@ impl SimulatedTransport {
         Random.gen_range(0..1_000) < self.world.faults_per_thousand.get()
     }
 
-    /// Occasionally replaces the response with the previous one, or adds a record set with a forged origin.
+    /// Occasionally replaces the response with the previous one, or adds a record set with a forged
+    /// origin.
     fn corrupt(&mut self, mut response: SyncResponse) -> SyncResponse {
         if self.should_inject_fault()
             && let Some(last) = self.last.take()
@@ -381,8 +389,8 @@ fn random_networks(Scenario { networks, networks_per_host, .. }: Scenario) -> BT
     (0..networks).choose_multiple(&mut Random, networks_per_host).into_iter().collect()
 }
 
-/// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
-/// that a host sent.
+/// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per
+/// second that a host sent.
 fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
     run_seeded(seed, async {
         let world = Rc::new(World::new(scenario));
@@ -449,7 +457,8 @@ fn removed_endpoints_never_reappear_under_faults() {
 #[test]
 fn sync_traffic_per_host_is_independent_of_cluster_size() {
     let small = Scenario { time: SMALL_SCENARIO.time / 2, ..SMALL_SCENARIO };
-    // The large cluster has four times the hosts, networks and changes, so the load per network is the same.
+    // The large cluster has four times the hosts, networks and changes, so the load per network is
+    // the same.
     let large = Scenario {
         hosts: 4 * small.hosts,
         networks: 4 * small.networks,

@@ -1,7 +1,8 @@
 //! The git commit for `heddle --version`. This is a macro, because a build script's output would
 //! recompile its package's library after every commit.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 use std::path::Path;
@@ -16,8 +17,8 @@ pub fn short_id(_: TokenStream) -> TokenStream {
     // An unpacked source archive may lie inside an unrelated repository.
     let is_tracked = git(&["ls-files", "--error-unmatch", "Cargo.toml"]).is_some();
     let commit = git(&["rev-parse", "--short=8", "HEAD"]).filter(|_| is_tracked);
-    // Git's ref files are included so that Cargo recompiles the caller after a commit. The reflog is one of them, because a packed branch
-    // has no ref file.
+    // Git's ref files are included so that Cargo recompiles the caller after a commit. The reflog
+    // is one of them, because a packed branch has no ref file.
     let branch = git(&["symbolic-ref", "HEAD"]);
     let names = ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()).filter(|_| is_tracked);
     let paths =

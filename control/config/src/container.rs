@@ -1,5 +1,6 @@
-//! Container names, stored as endpoint aliases, and the encoding of container labels as selectors. The container plugins name an endpoint
-//! after an ID and put the container's name in its first alias, so that the name is stored and replicated with the endpoint.
+//! Container names, stored as endpoint aliases, and the encoding of container labels as selectors.
+//! The container plugins name an endpoint after an ID and put the container's name in its first
+//! alias, so that the name is stored and replicated with the endpoint.
 
 use base::hash::fnv1a;
 
@@ -9,20 +10,25 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 pub const PODMAN_PREFIX: &str = "podman-";
 /// The prefix of the names of the CNI plugin's endpoints.
 pub const CNI_PREFIX: &str = "cni-";
-/// The maximum number of a container's labels that become selectors, and of its unconfirmed ones. The first in key order are used.
+/// The maximum number of a container's labels that become selectors, and of its unconfirmed ones.
+/// The first in key order are used.
 pub const MAX_LABELS: usize = 256;
 const PLUGIN_PREFIXES: [&str; 3] = [CNI_PREFIX, "docker-", PODMAN_PREFIX];
 /// The minimum number of hexadecimal digits at the end of an endpoint name that a plugin generated.
 const MIN_HEX_ID_LEN: usize = 12;
-/// The suffix of a Kubernetes pod's DNS alias. Without it, `NAME.NAMESPACE` could shadow a public domain.
+/// The suffix of a Kubernetes pod's DNS alias. Without it, `NAME.NAMESPACE` could shadow a public
+/// domain.
 const POD_SUFFIX: &str = ".pod";
-/// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
+/// How many characters at the end of a pod's name survive truncation, because they distinguish
+/// replicas.
 const POD_NAME_KEPT_SUFFIX_LEN: usize = 8;
-/// The suffix of a selector, which encodes a container label. It cannot collide with a host name, since those have no underscore.
+/// The suffix of a selector, which encodes a container label. It cannot collide with a host name,
+/// since those have no underscore.
 const LABEL_SUFFIX: &str = "._label";
 
-/// Encodes a container label as the selector `VALUE.KEY._label`, by which services select containers. A hash replaces the label if that form
-/// is ambiguous or not a valid name. The encoding must be the same in every version.
+/// Encodes a container label as the selector `VALUE.KEY._label`, by which services select
+/// containers. A hash replaces the label if that form is ambiguous or not a valid name. The
+/// encoding must be the same in every version.
 pub fn label_alias(key: &str, value: &str) -> String {
     let alias = format!("{value}.{key}{LABEL_SUFFIX}");
     if is_name(&alias) && !value.contains('.') {
@@ -31,13 +37,15 @@ pub fn label_alias(key: &str, value: &str) -> String {
     format!("{:016x}{LABEL_SUFFIX}", fnv1a(format!("{key}={value}").bytes()))
 }
 
-/// Whether a name is a selector. In files, in the cluster's records and from older clients, selectors are listed among the aliases. They
-/// are never served in DNS or shown to read-only clients, and are replicated only while a service selects them.
+/// Whether a name is a selector. In files, in the cluster's records and from older clients,
+/// selectors are listed among the aliases. They are never served in DNS or shown to read-only
+/// clients, and are replicated only while a service selects them.
 pub fn is_label(alias: &str) -> bool {
     alias.ends_with(LABEL_SUFFIX)
 }
 
-/// The DNS alias of a pod: `NAME.NAMESPACE.pod`. If it is too long, the middle of the name and the end of a long namespace are cut.
+/// The DNS alias of a pod: `NAME.NAMESPACE.pod`. If it is too long, the middle of the name and the
+/// end of a long namespace are cut.
 pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     let mut alias = format!("{name}.{namespace}{POD_SUFFIX}");
     if alias.len() > MAX_NAME_LEN {
@@ -51,12 +59,14 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     Some(alias).filter(|alias| is_name(alias))
 }
 
-/// Whether the CNI or the Podman plugin has created an endpoint. Such an endpoint ends with its network namespace.
+/// Whether the CNI or the Podman plugin has created an endpoint. Such an endpoint ends with its
+/// network namespace.
 pub fn is_attachment(endpoint: &str) -> bool {
     is_generated(endpoint, &[CNI_PREFIX, PODMAN_PREFIX])
 }
 
-/// Whether Docker's driver has created an endpoint. The engine describes its container only after it has started.
+/// Whether Docker's driver has created an endpoint. The engine describes its container only after
+/// it has started.
 pub fn is_of_docker(endpoint: &str) -> bool {
     is_generated(endpoint, &["docker-"])
 }
@@ -89,7 +99,8 @@ pub fn shortened(name: &str) -> String {
     name.chars().take(MAX_NAME_LEN - hash.len()).chain(hash.chars()).collect()
 }
 
-/// The container name that a plugin has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a pod. `None` for other endpoints.
+/// The container name that a plugin has stored in an endpoint's aliases, or `NAMESPACE/NAME` for a
+/// pod. `None` for other endpoints.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let alias = aliases
         .first()

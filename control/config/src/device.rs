@@ -80,7 +80,8 @@ impl Device {
         matches!(self, Self::Handover { .. })
     }
 
-    /// Whether a kernel device that was created with this configuration can be reused for the configuration `other`.
+    /// Whether a kernel device that was created with this configuration can be reused for the
+    /// configuration `other`.
     pub fn is_as_good_as(&self, other: &Self) -> bool {
         match (self, other) {
             (

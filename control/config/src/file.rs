@@ -23,7 +23,8 @@ use crate::{
 
 /// Maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
-/// Syntax errors are collected only within this many bytes after the first error, which bounds the parsing time.
+/// Syntax errors are collected only within this many bytes after the first error, which bounds the
+/// parsing time.
 const SYNTAX_ERROR_WINDOW: usize = 64 << 10;
 /// How long a file must have been unmodified before its content is used.
 const MIN_FILE_AGE: Duration = Duration::from_millis(20);
@@ -53,7 +54,8 @@ pub struct Config {
     pub services: Vec<Arc<Service>>,
     /// Local endpoints, in file order.
     pub ports: Vec<Port>,
-    /// Statically configured endpoints on other hosts, in file order. There may be many, so they are shared instead of copied.
+    /// Statically configured endpoints on other hosts, in file order. There may be many, so they
+    /// are shared instead of copied.
     pub remotes: Vec<Arc<Remote>>,
 }
 
@@ -107,7 +109,8 @@ keys! {
 }
 
 impl Config {
-    /// Parses the part of a configuration that this type can hold; [`ConfigFile::parse`] has all. `file_name` is used in error messages.
+    /// Parses the part of a configuration that this type can hold; [`ConfigFile::parse`] has all.
+    /// `file_name` is used in error messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         ConfigFile::parse(text, file_name).map(|file| file.config)
     }
@@ -128,7 +131,8 @@ impl From<Config> for ConfigFile {
 }
 
 impl ConfigFile {
-    /// Reads the file at `path`. An error has all mistakes in the file, or the reason why it cannot be read.
+    /// Reads the file at `path`. An error has all mistakes in the file, or the reason why it cannot
+    /// be read.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
         let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
@@ -180,8 +184,8 @@ impl ConfigFile {
     }
 }
 
-/// Reads a file once it has been unmodified for `settle_time`, or after `MAX_READ_ATTEMPTS`. Editors often
-/// truncate a file before writing it, and a partial file must not be applied.
+/// Reads a file once it has been unmodified for `settle_time`, or after `MAX_READ_ATTEMPTS`.
+/// Editors often truncate a file before writing it, and a partial file must not be applied.
 pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     for _ in 0..MAX_READ_ATTEMPTS {
@@ -212,8 +216,8 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
     })
 }
 
-/// Parses the document, or returns its syntax errors up to `SYNTAX_ERROR_WINDOW` bytes after the first.
-/// The parser's cost grows with the number of errors and with the length of the text.
+/// Parses the document, or returns its syntax errors up to `SYNTAX_ERROR_WINDOW` bytes after the
+/// first. The parser's cost grows with the number of errors and with the length of the text.
 fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> {
     let errors_in_prefix = |end: usize| {
         let text_prefix = &text[..text.floor_char_boundary(end)];
@@ -244,7 +248,8 @@ fn syntax_problem(error: &toml::de::Error) -> (std::ops::Range<usize>, Problem) 
     (error.span().unwrap_or(0..0), problem)
 }
 
-/// Reads a whole configuration from its parsed document. The result is valid only if nothing was added to `problems`.
+/// Reads a whole configuration from its parsed document. The result is valid only if nothing was
+/// added to `problems`.
 pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let settings = Fields::read(root, Path::default(), &ROOT, problems, |fields| {
         let underlay = fields.table(RootKeys::underlay, Underlay::read).flatten();
@@ -262,11 +267,13 @@ pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let mut reader = ObjectReader { root, problems, validator: ObjectValidator::default() };
     match &config.underlay {
         Some(underlay) => reader.validator.set_underlay(underlay),
-        // An invalid `[underlay]` table is recorded as present, so that it is not also reported as missing.
+        // An invalid `[underlay]` table is recorded as present, so that it is not also reported as
+        // missing.
         None if root.get("underlay").is_some() => reader.validator.tunnels.set_underlay(None),
         None => {}
     }
-    // The order matters: each kind of object may refer to the kinds read before it. Services precede ports, which must not use VIPs.
+    // The order matters: each kind of object may refer to the kinds read before it. Services
+    // precede ports, which must not use VIPs.
     config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
     reader.table_names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);

@@ -1,5 +1,6 @@
 //! Reads single objects from JSON: API bodies, stored objects and records of other hosts.
-//! A reader returns all errors in the object itself, and does not check conflicts with other objects.
+//! A reader returns all errors in the object itself, and does not check conflicts with other
+//! objects.
 
 use crate::document::fields::{Fields, unknown_key};
 use crate::document::{Node, Path};
@@ -16,8 +17,8 @@ impl Network {
 }
 
 impl Port {
-    /// Reads an endpoint from an API body: JSON with the keys of `[[port]]`. Its selectors are only validated:
-    /// [`Selectors::from_json`] reads them.
+    /// Reads an endpoint from an API body: JSON with the keys of `[[port]]`. Its selectors are only
+    /// validated: [`Selectors::from_json`] reads them.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &ENDPOINT, |fields| {
             Selectors::validate(fields);
@@ -62,8 +63,8 @@ impl Service {
 }
 
 impl Schema {
-    /// Returns an error for each key of a JSON object that is not in this schema. `from_json` of peers, remotes and services ignores such
-    /// keys.
+    /// Returns an error for each key of a JSON object that is not in this schema. `from_json` of
+    /// peers, remotes and services ignores such keys.
     pub fn unknown_keys(&'static self, json: &serde_json::Value) -> Vec<Problem> {
         let keys = json.as_object().into_iter().flat_map(serde_json::Map::keys);
         let to_problem = |key: &String| unknown_key(self, Path::default().key(key), key);

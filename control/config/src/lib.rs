@@ -2,7 +2,8 @@
 //!
 //! The text is parsed into a tree with source positions; the tree is read into typed objects, each
 //! validated alone; an [`ObjectValidator`] then validates them against each other. Errors are
-//! collected along the way, so one run reports all of them. The API's JSON bodies take the same path.
+//! collected along the way, so one run reports all of them. The API's JSON bodies take the same
+//! path.
 //!
 //! Each module uses only modules above it in this table, or before it in its row:
 //!
@@ -21,8 +22,9 @@
 //! # Keys
 //!
 //! Each key is declared once, in a `keys!` table beside its object. Its parser, default, JSON,
-//! schema, man page entry, row in `docs/reference/configuration.md` and need for a restart follow from that.
-//! An object's `read` function only puts the values into fields and checks keys against each other.
+//! schema, man page entry, row in `docs/reference/configuration.md` and need for a restart follow
+//! from that. An object's `read` function only puts the values into fields and checks keys against
+//! each other.
 //!
 //! Serde's derives are not used for this: `Deserialize` stops at the first error and has no
 //! positions, and keys don't match fields (one list of subnets is four keys).

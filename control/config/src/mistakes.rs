@@ -1,10 +1,11 @@
-//! Configuration errors that the first release accepted. `heddle check` and the API reject them, but for compatibility a file or stored
-//! object with such an error still loads, with a warning.
+//! Configuration errors that the first release accepted. `heddle check` and the API reject them,
+//! but for compatibility a file or stored object with such an error still loads, with a warning.
 
 use crate::{Config, Kind, Path, Problem, Rule};
 
 impl Config {
-    /// Returns a warning for each configuration error that is tolerated only because the first release accepted it.
+    /// Returns a warning for each configuration error that is tolerated only because the first
+    /// release accepted it.
     pub fn mistakes(&self) -> Vec<String> {
         let networks = self.networks.iter().map(|object| ("network", &object.name, &object.acl));
         let ports = self.ports.iter().map(|object| ("port", &object.name, &object.acl));
@@ -42,7 +43,8 @@ pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// Converts `name` to a valid nftables table name by replacing unsupported characters, so that a saved ruleset can be loaded again.
+/// Converts `name` to a valid nftables table name by replacing unsupported characters, so that a
+/// saved ruleset can be loaded again.
 pub fn nft_identifier(name: &str) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let prefix = if name.starts_with(|c: char| c.is_ascii_digit() || c == '-') { "_" } else { "" };

@@ -1,5 +1,6 @@
-//! Removes the endpoints of CNI and Podman containers that ended while heddle was down. A runtime need not report those after a
-//! reboot, and may then give the path of a namespace to another container.
+//! Removes the endpoints of CNI and Podman containers that ended while heddle was down. A runtime
+//! need not report those after a reboot, and may then give the path of a namespace to another
+//! container.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +19,8 @@ use crate::kind::Kind;
 /// The file in the state directory that has the boot ID of the last start.
 const BOOT_FILE: &str = "boot_id";
 
-/// Removes them from `stored` and from the store, with their addresses and published ports. `instance` is the prefix of the devices' aliases.
+/// Removes them from `stored` and from the store, with their addresses and published ports.
+/// `instance` is the prefix of the devices' aliases.
 pub(crate) fn remove_dead(store: &mut Store, stored: &mut State, directory: &Path, instance: &str) {
     let has_rebooted = record_boot(directory);
     let dead_endpoint = |device: &DeviceLocation| {
@@ -67,7 +69,8 @@ fn record_boot(directory: &Path) -> bool {
     last.is_some()
 }
 
-/// Within one boot a missing device proves nothing, since `heddle stop --detach` removes those of running containers.
+/// Within one boot a missing device proves nothing, since `heddle stop --detach` removes those of
+/// running containers.
 fn is_dead(device: &DeviceLocation, has_rebooted: bool) -> bool {
     let netns = match Netns::open(&device.netns) {
         Ok(netns) => netns,

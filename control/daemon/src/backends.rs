@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 
 use crate::merge_patch::merge;
 
-/// Applies a patch whose `backends` key is a table keyed by endpoint or address. Each value is a merge patch for that backend, or null to
-/// remove it. An unknown backend is added, but removing it or setting only its `state` fails, with its name as the error. If `backends` is
-/// a list instead, it stays in `patch` and later replaces all backends.
+/// Applies a patch whose `backends` key is a table keyed by endpoint or address. Each value is a
+/// merge patch for that backend, or null to remove it. An unknown backend is added, but removing it
+/// or setting only its `state` fails, with its name as the error. If `backends` is a list instead,
+/// it stays in `patch` and later replaces all backends.
 pub(crate) fn apply_patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
     let Some(changes @ Value::Object(_)) = patch.get_mut("backends") else { return Ok(()) };
     let Value::Object(changes) = changes.take() else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! The API's create, inspect, update and remove operations on networks, endpoints, peers, remotes and services. Each checks who owns the
-//! object, and then lets `LocalState` make the change.
+//! The API's create, inspect, update and remove operations on networks, endpoints, peers, remotes
+//! and services. Each checks who owns the object, and then lets `LocalState` make the change.
 
 use std::sync::Arc;
 
@@ -43,8 +43,8 @@ fn check_bypassed_rules(model: &model::Model, object: &model::Stored) -> Result<
 }
 
 impl Daemon {
-    /// Returns an applied object as JSON, with its defaults, allocations and origin. If several remote endpoints in the configuration file
-    /// have this name, the first is returned.
+    /// Returns an applied object as JSON, with its defaults, allocations and origin. If several
+    /// remote endpoints in the configuration file have this name, the first is returned.
     pub fn inspect(&self, kind: Kind, name: &str) -> Result<Value, Error> {
         let model = self.local.model();
         let shared = self.cluster.shared();
@@ -76,7 +76,8 @@ impl Daemon {
         json.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
     }
 
-    /// Ends an observation of connections. After a hot restart, the tables belong to the new process and stay as they are.
+    /// Ends an observation of connections. After a hot restart, the tables belong to the new
+    /// process and stay as they are.
     pub fn end_observation(
         &mut self,
         filter: &switch::access::log::EndpointFilter,
@@ -95,13 +96,15 @@ impl Daemon {
         Some(body)
     }
 
-    /// The block that the managers must grant before a new endpoint of a network on this host can get its addresses, if any.
+    /// The block that the managers must grant before a new endpoint of a network on this host can
+    /// get its addresses, if any.
     pub fn missing_block(&self, network: &str) -> Option<AllocRequest> {
         self.local.model().networks.get(network)?;
         self.cluster.state.missing_addresses(&self.local, network, (&[], true))
     }
 
-    /// Fails if a new endpoint of a network on this host would get no address of one of its IP versions.
+    /// Fails if a new endpoint of a network on this host would get no address of one of its IP
+    /// versions.
     pub fn check_addresses(&self, network: &str) -> Result<(), ipam::Error> {
         let subnets = self.local.model().networks.get(network).map(|found| &found.spec.subnets);
         let mut trial = self.switch().inventory.ipam().clone();
@@ -131,7 +134,8 @@ impl Daemon {
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let existing_origin = match kind {
-            // The names of the configuration file's remotes are scoped to their hosts, and do not conflict with those created at run time.
+            // The names of the configuration file's remotes are scoped to their hosts, and do not
+            // conflict with those created at run time.
             Kind::Remote => self.local.object(kind, &name).map(|_| Origin::Api),
             Kind::Network if shared.network_definition(&name).is_some() => {
                 kind.origin(self.local.model(), &name).or(Some(Origin::Cluster))
@@ -191,8 +195,9 @@ impl Daemon {
         Ok(())
     }
 
-    /// Removes a cluster-wide network from this host. Returns the address blocks to release, or `None` for a
-    /// local network. Like [`remove`](Self::remove), it fails if the network is in use.
+    /// Removes a cluster-wide network from this host. Returns the address blocks to release, or
+    /// `None` for a local network. Like [`remove`](Self::remove), it fails if the network is in
+    /// use.
     pub fn leave_cluster_network(
         &mut self,
         name: &str,
@@ -239,9 +244,9 @@ impl Kind {
         }
     }
 
-    /// Validates an object's JSON body on its own, and reports all errors. Unknown keys of peers, remotes and services only cause a
-    /// warning, because earlier versions accepted them. They are stripped, so that a request cannot set internal keys such as a service's
-    /// owner.
+    /// Validates an object's JSON body on its own, and reports all errors. Unknown keys of peers,
+    /// remotes and services only cause a warning, because earlier versions accepted them. They are
+    /// stripped, so that a request cannot set internal keys such as a service's owner.
     pub(crate) fn validate(self, request: &mut Value) -> Result<(), Error> {
         let schema = self.schema();
         let body = request.clone();

@@ -7,8 +7,8 @@
 //! Only changed records are processed. All records of a host are reprocessed when it dies or
 //! returns, and all records when this host's networks change.
 //!
-//! Events that arrive together make one table update, which recompiles only the services whose backends
-//! they affect. A dead host's records are kept, and take effect again when it returns.
+//! Events that arrive together make one table update, which recompiles only the services whose
+//! backends they affect. A dead host's records are kept, and take effect again when it returns.
 
 pub(crate) mod allocations;
 mod awaited;
@@ -65,7 +65,8 @@ use record_cache::RecordCache;
 use services::RemoteServices;
 use state::{ClusterState, SharedState, WarnOnce};
 
-/// Keeps the [`LocalState`] in step with the cluster, by dispatching each cluster event to the components that it affects.
+/// Keeps the [`LocalState`] in step with the cluster, by dispatching each cluster event to the
+/// components that it affects.
 pub(crate) struct ClusterSync {
     pub(crate) state: ClusterState,
     /// The receiver of cluster events; `None` once the event loop has taken it.
@@ -75,15 +76,17 @@ pub(crate) struct ClusterSync {
     allocations: AllocationRequests,
     record_cache: RecordCache,
     awaited: AwaitedRecords,
-    /// Whether the labels in another host's rules have changed since this host published its records.
+    /// Whether the labels in another host's rules have changed since this host published its
+    /// records.
     has_new_labels: bool,
     /// When each idle cluster network lost its last local endpoint or service.
     idle_networks: BTreeMap<String, Instant>,
 }
 
 impl ClusterSync {
-    /// Starts the cluster thread. Until the managers send a cluster view, it uses the view `inherited` in a hot restart, or else the stored
-    /// one. With `defers_gossip`, the old process still has the gossip port.
+    /// Starts the cluster thread. Until the managers send a cluster view, it uses the view
+    /// `inherited` in a hot restart, or else the stored one. With `defers_gossip`, the old process
+    /// still has the gossip port.
     pub(crate) fn start(
         identity: Identity,
         host: &Host,
@@ -121,7 +124,8 @@ impl ClusterSync {
         self.topology.applied_peers.contains_key(name) && members.any(|member| member.name == name)
     }
 
-    /// The descriptions of the remote endpoints and services that come from the cluster, in the format of [`Error::InUse`].
+    /// The descriptions of the remote endpoints and services that come from the cluster, in the
+    /// format of [`Error::InUse`].
     pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
         let describe = |(_, body): (_, &Value)| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
@@ -189,7 +193,8 @@ impl ClusterSync {
         }
         self.apply_records(local);
         local.plugin_data().notify_watchers();
-        // Dropping the flow-control guards lets the cluster thread request more records from these hosts.
+        // Dropping the flow-control guards lets the cluster thread request more records from these
+        // hosts.
         drop(flow_guards);
     }
 
@@ -251,7 +256,8 @@ impl ClusterSync {
             return;
         };
         let was_dead = self.state.hosts.is_dead(host);
-        // A newly started failure detector reports every host as suspect, so that report does not revive a host that is known to be dead.
+        // A newly started failure detector reports every host as suspect, so that report does not
+        // revive a host that is known to be dead.
         if was_dead && liveness == Liveness::Suspect {
             return;
         }
@@ -273,11 +279,13 @@ impl ClusterSync {
         }
         self.topology.requeue_endpoints(local, &self.state, [host]);
         self.state.tunnels.invalidate();
-        // A host's swarm tasks and health check results apply only while it is alive, so recompute all remote services.
+        // A host's swarm tasks and health check results apply only while it is alive, so recompute
+        // all remote services.
         self.services.force_resolve();
     }
 
-    /// Probes the data paths of unreachable hosts, and removes the endpoints of those that do not answer.
+    /// Probes the data paths of unreachable hosts, and removes the endpoints of those that do not
+    /// answer.
     fn probe_data_paths(&mut self, local: &LocalState) {
         let ClusterState { hosts, shared, tunnels, .. } = &mut self.state;
         let given_up = hosts.data_paths.end_round(&local.switch, &shared.view);
@@ -288,7 +296,8 @@ impl ClusterSync {
         }
     }
 
-    /// Ends the grace period in which an unreachable host's backends are kept, if the period began for `reason`.
+    /// Ends the grace period in which an unreachable host's backends are kept, if the period began
+    /// for `reason`.
     fn end_grace(&mut self, local: &LocalState, host: HostId, reason: GraceReason) {
         if self.state.hosts.end_grace(host, reason) {
             self.services.force_resolve();
@@ -296,7 +305,8 @@ impl ClusterSync {
         }
     }
 
-    /// Ends the expired grace periods of unreachable hosts. Of a host whose records came from the cache file, only the services remain.
+    /// Ends the expired grace periods of unreachable hosts. Of a host whose records came from the
+    /// cache file, only the services remain.
     fn expire_grace(&mut self, local: &LocalState, now: Instant) {
         for (host, reason) in self.state.hosts.expired_grace_periods(now) {
             self.end_grace(local, host, reason);
@@ -310,8 +320,8 @@ impl ClusterSync {
         }
     }
 
-    /// Stores a host's records and queues the changed ones. The old records are kept for the VNIs in `awaited`, whose networks are not
-    /// synchronised yet.
+    /// Stores a host's records and queues the changed ones. The old records are kept for the VNIs
+    /// in `awaited`, whose networks are not synchronised yet.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
         let Self { state, topology, services, has_new_labels, .. } = self;
         let old_records = state.hosts.records.remove(&host).unwrap_or_default();
@@ -340,7 +350,8 @@ impl ClusterSync {
         }
     }
 
-    /// Applies the pending remote records, and retries previously rejected records if their conflict may have been resolved.
+    /// Applies the pending remote records, and retries previously rejected records if their
+    /// conflict may have been resolved.
     fn apply_records(&mut self, local: &mut LocalState) {
         let Self { state, topology, services, .. } = self;
         state.avoid_unreachable(local, Instant::now());
@@ -370,7 +381,8 @@ impl ClusterSync {
         self.services.apply(local, &mut self.state);
     }
 
-    /// Reconciles this host's cluster networks and allocations, if the local model or the cluster view may have changed.
+    /// Reconciles this host's cluster networks and allocations, if the local model or the cluster
+    /// view may have changed.
     fn reconcile_allocations(&mut self, local: &mut LocalState) {
         let model_changed = std::mem::take(&mut self.state.local_model_changed);
         self.state.assign_address_blocks(&mut local.switch.inventory);

@@ -1,4 +1,5 @@
-//! The addresses that a Docker swarm has for this host, and the underlay that follows from them and the configuration.
+//! The addresses that a Docker swarm has for this host, and the underlay that follows from them and
+//! the configuration.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -9,7 +10,8 @@ use base::files::write_private;
 use config::{ConfigFile, Host, Underlay};
 use switch::underlay_choice::{self, DataPath};
 
-/// The files in the state directory. They let the underlay start on the right device before Docker Engine runs.
+/// The files in the state directory. They let the underlay start on the right device before Docker
+/// Engine runs.
 const NAT_ADDRESS_FILE: &str = "swarm-address";
 const DATA_PATH_FILE: &str = "swarm-data-path-1.json";
 
@@ -33,7 +35,8 @@ pub struct UnderlayOverride {
 }
 
 impl SwarmAddresses {
-    /// Loads the stored addresses. An unreadable file is ignored, because the Docker integration reports them again.
+    /// Loads the stored addresses. An unreadable file is ignored, because the Docker integration
+    /// reports them again.
     pub(crate) fn load(host: &Host) -> Self {
         let read = |name| fs::read_to_string(host.state.join(name)).ok();
         Self {
@@ -91,7 +94,8 @@ impl SwarmAddresses {
         file
     }
 
-    /// The lines of the configuration `file` that put the underlay on the device `current`, if the swarm's data path is on another.
+    /// The lines of the configuration `file` that put the underlay on the device `current`, if the
+    /// swarm's data path is on another.
     pub(crate) fn find_override(
         &self,
         configured: &Underlay,

@@ -34,7 +34,8 @@ pub enum Error {
     Cluster(#[from] ::cluster::Error),
     #[error("`{name}` conflicts with another object: {problem}")]
     Clash {
-        /// The name of the object in the request, or of another object that the request would make invalid.
+        /// The name of the object in the request, or of another object that the request would make
+        /// invalid.
         name: String,
         /// The first conflict.
         problem: Box<Problem>,

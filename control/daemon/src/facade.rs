@@ -74,7 +74,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// The lines of the configuration file that keep the underlay off the swarm's data path, if any.
+    /// The lines of the configuration file that keep the underlay off the swarm's data path, if
+    /// any.
     pub fn underlay_override(&self) -> Option<crate::UnderlayOverride> {
         self.local.underlay_override(&self.config_path)
     }
@@ -94,7 +95,8 @@ impl Daemon {
         self.local.keys.thread.status()
     }
 
-    /// Takes the channel on which the key exchange sends negotiated SAs, to be passed to [`install_negotiated_sas`](Self::install_negotiated_sas). Later calls return `None`.
+    /// Takes the channel on which the key exchange sends negotiated SAs, to be passed to
+    /// [`install_negotiated_sas`](Self::install_negotiated_sas). Later calls return `None`.
     pub fn take_sa_receiver(&mut self) -> Option<UnboundedReceiver<Batch>> {
         self.local.keys.sa_batches.take()
     }
@@ -109,7 +111,8 @@ impl Daemon {
         self.local.keys.report_usage(self.switch());
     }
 
-    /// Stores which peers have the most traffic, so that the next start negotiates their keys first. Call it every few seconds.
+    /// Stores which peers have the most traffic, so that the next start negotiates their keys
+    /// first. Call it every few seconds.
     pub fn record_busy_peers(&mut self) {
         self.local.keys.busy_peers.sample(&self.local.switch, Instant::now());
     }
@@ -129,8 +132,9 @@ impl Daemon {
 
 /// Methods for a hot restart.
 impl Daemon {
-    /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also returns the SAs, whose sequence
-    /// numbers are sent later. This closes the exclusive resources; to reopen them, also after an error, the caller must roll back with
+    /// Exports the daemon's state, except the listening sockets, for the new process of a hot
+    /// restart. Also returns the SAs, whose sequence numbers are sent later. This closes the
+    /// exclusive resources; to reopen them, also after an error, the caller must roll back with
     /// [`abort_hot_restart`](Self::abort_hot_restart).
     pub fn export_handoff(
         &mut self,
@@ -163,22 +167,26 @@ impl Daemon {
         &self.config().cluster.join
     }
 
-    /// The most recent convergence times, newest first: how long after its creation each new remote endpoint was reachable from this host.
+    /// The most recent convergence times, newest first: how long after its creation each new remote
+    /// endpoint was reachable from this host.
     pub fn convergence_times(&self) -> impl Iterator<Item = Duration> {
         self.cluster.state.probes.convergence_times.iter().copied()
     }
 
-    /// The number of new endpoints on live hosts that this host's reachability probes failed to reach in time.
+    /// The number of new endpoints on live hosts that this host's reachability probes failed to
+    /// reach in time.
     pub fn unreachable_endpoint_count(&self) -> u64 {
         self.cluster.state.probes.timeout_count
     }
 
-    /// When the next reachability probe for a new remote endpoint is due; call [`run_reachability_probes`](Self::run_reachability_probes) then.
+    /// When the next reachability probe for a new remote endpoint is due; call
+    /// [`run_reachability_probes`](Self::run_reachability_probes) then.
     pub fn next_reachability_probe(&self) -> Option<Instant> {
         self.cluster.state.probes.next_send
     }
 
-    /// Handles received reachability probes and replies, and sends the probes for new remote endpoints that are due.
+    /// Handles received reachability probes and replies, and sends the probes for new remote
+    /// endpoints that are due.
     pub fn run_reachability_probes(&mut self, now: Instant) {
         for (reply, mac) in self.cluster.poll_probes(&mut self.local, now) {
             self.path_probes.on_reply(&self.local.switch, &reply, mac);
@@ -190,7 +198,8 @@ impl Daemon {
         &self.cluster.state.thread
     }
 
-    /// The latest cluster view (members, networks and services) from the managers; empty outside a cluster.
+    /// The latest cluster view (members, networks and services) from the managers; empty outside a
+    /// cluster.
     pub fn cluster_view(&self) -> &View {
         &self.cluster.shared().view
     }
@@ -206,8 +215,8 @@ impl Daemon {
         self.cluster.state.rejected_datagrams
     }
 
-    /// Takes the receiver of the events for [`apply_cluster_events`](Self::apply_cluster_events). Later calls
-    /// return `None`.
+    /// Takes the receiver of the events for [`apply_cluster_events`](Self::apply_cluster_events).
+    /// Later calls return `None`.
     pub fn take_cluster_events(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
         self.cluster.events.take()
     }
@@ -228,8 +237,9 @@ impl Daemon {
         self.run_reachability_probes(Instant::now());
     }
 
-    /// The time at which to call [`apply_cluster_events`](Self::apply_cluster_events) again, to continue removing services that the cluster has
-    /// withdrawn; `None` if no removal is in progress.
+    /// The time at which to call [`apply_cluster_events`](Self::apply_cluster_events) again, to
+    /// continue removing services that the cluster has withdrawn; `None` if no removal is in
+    /// progress.
     pub fn next_service_removal(&self) -> Option<Instant> {
         self.cluster.next_service_removal()
     }
@@ -240,7 +250,8 @@ impl Daemon {
         self.cluster.tick(&mut self.local)
     }
 
-    /// Stores the latest records of other hosts for the next start. Call it before the process ends.
+    /// Stores the latest records of other hosts for the next start. Call it before the process
+    /// ends.
     pub fn flush_record_cache(&mut self) {
         self.cluster.flush_record_cache(&self.local)
     }
@@ -254,8 +265,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// The port for `published = "auto"`. It is `chosen`, the managers' choice, unless a published port range covers that; then it is the
-    /// next free port, which the caller must still allocate.
+    /// The port for `published = "auto"`. It is `chosen`, the managers' choice, unless a published
+    /// port range covers that; then it is the next free port, which the caller must still allocate.
     pub fn automatic_port(&self, protocol: u8, chosen: u16) -> u16 {
         cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
     }
@@ -270,17 +281,20 @@ impl Daemon {
         self.cluster.shared().swarm_definitions()
     }
 
-    /// The services of the cluster and of other hosts that this host does not apply, each as a description and the cause.
+    /// The services of the cluster and of other hosts that this host does not apply, each as a
+    /// description and the cause.
     pub fn ignored_services(&self) -> impl Iterator<Item = (&str, &str)> {
         self.cluster.ignored_services()
     }
 
-    /// Computes the catalog changes that make the cluster's services match those `submitted` from a Docker swarm.
+    /// Computes the catalog changes that make the cluster's services match those `submitted` from a
+    /// Docker swarm.
     pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
         self.cluster.shared().swarm_changes(self.local.model(), submitted)
     }
 
-    /// Replaces the list of swarm tasks that this host announces to the cluster. Tasks without a local endpoint are ignored.
+    /// Replaces the list of swarm tasks that this host announces to the cluster. Tasks without a
+    /// local endpoint are ignored.
     pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
         self.cluster.announce_tasks(&mut self.local, tasks)
     }
@@ -290,8 +304,8 @@ impl Daemon {
         self.cluster.shared().catalog_revision(kind, name)
     }
 
-    /// The catalog change that applies `patch` to a cluster network; `None` for any other network. A patch to an immutable key fails with
-    /// [`Error::SharedNetwork`].
+    /// The catalog change that applies `patch` to a cluster network; `None` for any other network.
+    /// A patch to an immutable key fails with [`Error::SharedNetwork`].
     pub fn network_update(
         &self,
         name: &str,
@@ -306,12 +320,14 @@ impl Daemon {
         self.cluster.state.missing_allocation(&self.local, kind, body)
     }
 
-    /// Whether an endpoint with this address would block the control thread until the kernel's conntrack table has been searched.
+    /// Whether an endpoint with this address would block the control thread until the kernel's
+    /// conntrack table has been searched.
     pub fn is_releasing(&mut self, address: std::net::IpAddr) -> bool {
         self.local.switch.host_network.is_releasing(address)
     }
 
-    /// The request that makes all hosts return their spare addresses of a network, if all of them support that.
+    /// The request that makes all hosts return their spare addresses of a network, if all of them
+    /// support that.
     pub fn reclaim_request(&self, network: &str, v6: bool) -> Option<AllocRequest> {
         self.cluster.state.reclaim_request(network, v6)
     }
@@ -321,7 +337,8 @@ impl Daemon {
         self.cluster.shared().authorize(&self.local, request)
     }
 
-    /// Checks that this host may remove a network from the cluster. Any host may remove a local one.
+    /// Checks that this host may remove a network from the cluster. Any host may remove a local
+    /// one.
     pub fn authorize_network_removal(&self, name: &str) -> Result<(), Denial> {
         self.cluster.shared().authorize_network_removal(&self.local, name)
     }
@@ -341,7 +358,8 @@ impl Daemon {
         self.cluster.shared().refusal_message(refusal)
     }
 
-    /// Stops assigning addresses from a block, and returns the request that releases the block to the managers.
+    /// Stops assigning addresses from a block, and returns the request that releases the block to
+    /// the managers.
     pub fn release_block(&mut self, block: AddressBlock) -> AllocRequest {
         self.cluster.state.release_block(block)
     }
@@ -372,8 +390,8 @@ impl Daemon {
         self.cluster.shared().patch_defined_service(self.local.model(), name, patch)
     }
 
-    /// The catalog change that replaces a cluster-owned service's body, if its revision is still `expected`. It fails if this host could
-    /// not apply the updated service.
+    /// The catalog change that replaces a cluster-owned service's body, if its revision is still
+    /// `expected`. It fails if this host could not apply the updated service.
     pub fn service_update(
         &mut self,
         body: Value,
@@ -387,14 +405,16 @@ impl Daemon {
         self.cluster.shared().service_removal(self.local.model(), name)
     }
 
-    /// Sets this host's public (NAT) address, as Docker swarm advertises it. It is the default of `underlay.advertise`.
+    /// Sets this host's public (NAT) address, as Docker swarm advertises it. It is the default of
+    /// `underlay.advertise`.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
         self.local.swarm_addresses.set_nat_address(address)?;
         self.follow_swarm_addresses()
     }
 
-    /// Sets the `address` at which Docker swarm sends overlay traffic to this host, or `None` outside a swarm. The underlay moves there,
-    /// unless the configuration names its device or address. Behind NAT, it moves to the address that the swarm node has `bound`.
+    /// Sets the `address` at which Docker swarm sends overlay traffic to this host, or `None`
+    /// outside a swarm. The underlay moves there, unless the configuration names its device or
+    /// address. Behind NAT, it moves to the address that the swarm node has `bound`.
     pub fn set_swarm_data_path(
         &mut self,
         address: Option<IpAddr>,
@@ -404,7 +424,8 @@ impl Daemon {
         self.follow_swarm_addresses()
     }
 
-    /// Sets the cluster addresses of the swarm's managers, which are tried while no known manager answers.
+    /// Sets the cluster addresses of the swarm's managers, which are tried while no known manager
+    /// answers.
     pub fn set_swarm_managers(&mut self, addresses: Vec<std::net::SocketAddr>) {
         self.cluster.state.set_swarm_managers(addresses);
     }
@@ -414,7 +435,8 @@ impl Daemon {
         result.map_err(|error| io::Error::other(error.to_string()))
     }
 
-    /// Records that Docker swarm assigns the addresses in a network. It has no effect on a local network.
+    /// Records that Docker swarm assigns the addresses in a network. It has no effect on a local
+    /// network.
     pub fn note_swarm_network(&mut self, name: String) {
         self.cluster.state.note_swarm_network(self.local.model(), name)
     }

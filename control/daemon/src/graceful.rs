@@ -1,7 +1,9 @@
-//! Graceful changes: before a service or one of its ports is removed, the clients and backends of its connections are sent resets.
+//! Graceful changes: before a service or one of its ports is removed, the clients and backends of
+//! its connections are sent resets.
 //!
-//! Each change runs as a task of the current [`LocalSet`](tokio::task::LocalSet), so it completes even if its handle is dropped. Its result
-//! is `None` if the daemon has stopped or been upgraded meanwhile.
+//! Each change runs as a task of the current [`LocalSet`](tokio::task::LocalSet), so it completes
+//! even if its handle is dropped. Its result is `None` if the daemon has stopped or been upgraded
+//! meanwhile.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -28,7 +30,8 @@ pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
     after_connection_resets(daemon, services, move |daemon| daemon.remove(Kind::Service, &name))
 }
 
-/// Updates a service with [`Daemon::update`], after resetting the connections of the ports that it loses.
+/// Updates a service with [`Daemon::update`], after resetting the connections of the ports that it
+/// loses.
 pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) -> Pending<()> {
     let next_spec = service_with_fewer_ports(&daemon.borrow(), name, &patch);
     let name = name.to_owned();
@@ -38,13 +41,15 @@ pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) ->
     })
 }
 
-/// Calls [`reload`](crate::reload::reload), after resetting the connections of the services and ports that the file removes.
+/// Calls [`reload`](crate::reload::reload), after resetting the connections of the services and
+/// ports that the file removes.
 pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
     let services = services_closed_by_file(&daemon.borrow()).unwrap_or_default();
     after_connection_resets(daemon, services, crate::reload::reload)
 }
 
-/// The service as `patch` would leave it, if that removes a port or address; `None` if it does not, or the update will be refused.
+/// The service as `patch` would leave it, if that removes a port or address; `None` if it does not,
+/// or the update will be refused.
 fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Option<config::Service> {
     ["ports", "vip", "mode"].into_iter().find_map(|key| patch.get(key))?;
     let Daemon { local, cluster, .. } = daemon;
@@ -58,7 +63,8 @@ fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Optio
     local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| new_spec)
 }
 
-/// The services that a reload would remove or take ports from; `None` if there are none or the configuration file is invalid.
+/// The services that a reload would remove or take ports from; `None` if there are none or the
+/// configuration file is invalid.
 fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     let Daemon { config_path, local, cluster, .. } = daemon;
     local.config().services.first()?;

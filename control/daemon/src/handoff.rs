@@ -1,9 +1,9 @@
 //! The state that the old process passes to the new one in a hot restart, as JSON. File descriptors
 //! and key material are sent separately.
 //!
-//! A field missing from [`HandoffState`] itself takes its value as at a normal start. A new field in a
-//! nested type needs `#[serde(default)]`, or the new version refuses the state of older ones. To change
-//! the meaning of a field, rename it.
+//! A field missing from [`HandoffState`] itself takes its value as at a normal start. A new field
+//! in a nested type needs `#[serde(default)]`, or the new version refuses the state of older ones.
+//! To change the meaning of a field, rename it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -52,9 +52,11 @@ pub struct HandoffState {
     pub(crate) remote_records: Vec<HandoffRecords>,
     /// The applied remote services, with the keys of `[[service]]`.
     pub(crate) services: Vec<Value>,
-    /// Whether the old process will send a commit message, and then wait until the new process has adopted the offloaded flows.
+    /// Whether the old process will send a commit message, and then wait until the new process has
+    /// adopted the offloaded flows.
     pub(crate) sends_commit: bool,
-    /// Whether the old process keeps the gossip port until it sends the commit message. Released versions close it first.
+    /// Whether the old process keeps the gossip port until it sends the commit message. Released
+    /// versions close it first.
     pub(crate) keeps_gossip: bool,
 }
 
@@ -124,7 +126,8 @@ impl FixedSettings {
         Self { state, api, memory: memory.0, netns }
     }
 
-    /// Overwrites the new process's `[host]` settings with the values inherited from the old process.
+    /// Overwrites the new process's `[host]` settings with the values inherited from the old
+    /// process.
     pub(crate) fn apply_to(self, host: &mut Host) {
         let Self { state, api, memory, netns } = self;
         let memory = Size(memory);

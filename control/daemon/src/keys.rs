@@ -48,14 +48,15 @@ impl KeyExchange {
         Ok(Self { fingerprint, thread, sa_batches, busy_peers, is_early: false, spec, saved_state })
     }
 
-    /// Lets exchanges complete while the control thread is busy with a cold start. No worker may receive packets until the SAs from
-    /// [`take_early_sas`](Self::take_early_sas) are installed.
+    /// Lets exchanges complete while the control thread is busy with a cold start. No worker may
+    /// receive packets until the SAs from [`take_early_sas`](Self::take_early_sas) are installed.
     pub(crate) fn negotiate_early(&mut self) {
         self.is_early = true;
         self.thread.skip_confirmations();
     }
 
-    /// Ends [`negotiate_early`](Self::negotiate_early), and returns the SAs that were negotiated meanwhile.
+    /// Ends [`negotiate_early`](Self::negotiate_early), and returns the SAs that were negotiated
+    /// meanwhile.
     pub(crate) fn take_early_sas(&mut self) -> Vec<Batch> {
         if !std::mem::take(&mut self.is_early) {
             return Vec::new();
@@ -103,7 +104,8 @@ pub(crate) fn keying_spec(config: &Config, model: &Model, static_sas: &[StaticSa
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
-    // In a network with published ports every peer needs keys: even a peer without an endpoint there may relay external clients.
+    // In a network with published ports every peer needs keys: even a peer without an endpoint
+    // there may relay external clients.
     let mut with_published_ports = networks.iter().filter(|network| network.publishes);
     let needs_all_peers =
         with_published_ports.any(|network| model.endpoints_of(&network.spec.name).next().is_some());

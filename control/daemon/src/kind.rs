@@ -148,8 +148,9 @@ impl Kind {
         }
     }
 
-    /// The incremental model update from an object's `old` to its `new` body. `None` if a body is invalid, and for networks, which need a
-    /// full plan because other objects depend on them. So do guests, whose endpoints depend on their location.
+    /// The incremental model update from an object's `old` to its `new` body. `None` if a body is
+    /// invalid, and for networks, which need a full plan because other objects depend on them. So
+    /// do guests, whose endpoints depend on their location.
     pub(crate) fn incremental_step(
         self,
         old: Option<&Stored>,

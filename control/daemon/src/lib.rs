@@ -27,7 +27,8 @@
 //! | `guests` | DHCP, router advertisements and migration for virtual machines |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod attachments;
@@ -81,7 +82,8 @@ pub struct Daemon {
     path_probes: path_probes::PathProbes,
     /// The last result of [`Daemon::underlay_override`], which has been logged.
     logged_override: Option<UnderlayOverride>,
-    /// Whether a new process has taken over in a hot restart, after which this process must make no changes.
+    /// Whether a new process has taken over in a hot restart, after which this process must make no
+    /// changes.
     has_handed_over: bool,
     network_names: std::collections::BTreeMap<String, String>,
 }

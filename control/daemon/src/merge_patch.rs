@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-/// Applies a JSON merge patch (RFC 7396, 2): each key in `patch` replaces that of `target`, or removes it if the value is null.
+/// Applies a JSON merge patch (RFC 7396, 2): each key in `patch` replaces that of `target`, or
+/// removes it if the value is null.
 pub(crate) fn merge(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else {
         *target = patch;

@@ -1,4 +1,5 @@
-//! `heddle migrate-networks`: moves the networks of an upgraded host from `heddle-out` to devices of their own.
+//! `heddle migrate-networks`: moves the networks of an upgraded host from `heddle-out` to devices
+//! of their own.
 
 use std::io;
 
@@ -15,7 +16,8 @@ pub struct Migrated {
 }
 
 impl Daemon {
-    /// Moves all networks to devices of their own. The inner error is that of the state directory; nothing has changed then.
+    /// Moves all networks to devices of their own. The inner error is that of the state directory;
+    /// nothing has changed then.
     pub fn migrate_networks(&mut self) -> Result<io::Result<Migrated>, Error> {
         let result = self.local.switch.migrate_networks();
         let moved = self.local.exit_on_error(result)?;

@@ -33,7 +33,8 @@ impl Daemon {
         self.network_names = names;
     }
 
-    /// Logs a change. The log introduces an object of Docker only once the engine has reported its name.
+    /// Logs a change. The log introduces an object of Docker only once the engine has reported its
+    /// name.
     pub(crate) fn log_change(&self, kind: Kind, name: &str, change: &str) {
         let awaits_name = self.host().swarm.is_some()
             && name.starts_with("docker-")

@@ -1,5 +1,6 @@
-//! Plugin data: small key-value records that API clients store in named tables of a network. A record belongs to the host on which it was
-//! stored, and the cluster replicates it to the other hosts in that network.
+//! Plugin data: small key-value records that API clients store in named tables of a network. A
+//! record belongs to the host on which it was stored, and the cluster replicates it to the other
+//! hosts in that network.
 
 use model::store::DataKey;
 use thiserror::Error;
@@ -9,7 +10,8 @@ pub use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 use crate::{Daemon, Error};
 
-/// The limits on one host's plugin data: the number of records in all its networks together, and the size of each value and name.
+/// The limits on one host's plugin data: the number of records in all its networks together, and
+/// the size of each value and name.
 const MAX_RECORDS: usize = 4096;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_NAME_BYTES: usize = 128;
@@ -33,7 +35,8 @@ pub enum DataError {
 }
 
 impl Daemon {
-    /// Stores a plugin data record and publishes it to the cluster. It replaces this host's record with the same key.
+    /// Stores a plugin data record and publishes it to the cluster. It replaces this host's record
+    /// with the same key.
     pub fn put_record(&mut self, id: DataKey, value: String) -> Result<(), DataError> {
         check_name(&id.table)?;
         check_name(&id.key)?;
@@ -59,7 +62,8 @@ impl Daemon {
         self.set_record(id.clone(), None)
     }
 
-    /// The contents of a plugin data table: the records of this host and of all live hosts in the network.
+    /// The contents of a plugin data table: the records of this host and of all live hosts in the
+    /// network.
     pub fn table(&self, network: &str, table: &str) -> Result<Table, DataError> {
         check_name(table)?;
         check_network(&self.local, network)?;

@@ -11,9 +11,11 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, soc
 
 use crate::Error;
 
-/// The maximum number of conflicting sockets whose owning process is looked up. Each lookup scans all of `/proc`.
+/// The maximum number of conflicting sockets whose owning process is looked up. Each lookup scans
+/// all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
-/// The maximum number of listeners per service, and of ports per listener, that [`is_port_unused`] tests with a bind.
+/// The maximum number of listeners per service, and of ports per listener, that [`is_port_unused`]
+/// tests with a bind.
 const MAX_BIND_TESTS: usize = 16;
 
 /// Refuses a service with a published port that a program of this host uses.
@@ -52,11 +54,12 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     conflict.map_or(Ok(()), Err)
 }
 
-/// Tests with a bind that no socket uses this port, at any address; `false` is inconclusive. This takes microseconds, whereas each read of
-/// `/proc/net/tcp` walks the kernel's whole socket table.
+/// Tests with a bind that no socket uses this port, at any address; `false` is inconclusive. This
+/// takes microseconds, whereas each read of `/proc/net/tcp` walks the kernel's whole socket table.
 pub(crate) fn is_port_unused(protocol: u8, port: u16) -> bool {
     let kind = if protocol == protocol::TCP { SocketType::STREAM } else { SocketType::DGRAM };
-    // The socket is created directly, because the standard library sets `SO_REUSEADDR`, with which the bind would miss connected sockets.
+    // The socket is created directly, because the standard library sets `SO_REUSEADDR`, with which
+    // the bind would miss connected sockets.
     socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).is_ok_and(|socket| {
         sockopt::set_ipv6_v6only(&socket, false).is_ok()
             && bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))).is_ok()
@@ -69,8 +72,8 @@ fn is_published_at(listener: &Listener, socket: &host_listeners::Listener) -> bo
         && addresses_overlap(published_address(listener), Some(socket.address.ip()))
 }
 
-/// Whether a host socket bound to `::` also occupies the IPv4 address of `listener`. `/proc` does not show `IPV6_V6ONLY`, so this tries to
-/// bind the address.
+/// Whether a host socket bound to `::` also occupies the IPv4 address of `listener`. `/proc` does
+/// not show `IPV6_V6ONLY`, so this tries to bind the address.
 fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool {
     let Some(IpAddr::V4(ip)) = published_address(listener) else { return false };
     if !publishes_port_of(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {

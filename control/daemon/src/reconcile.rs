@@ -67,7 +67,8 @@ pub(crate) struct LocalState {
     objects: ObjectMap,
     /// An index of all applied objects, which checks a change for duplicates.
     validator: ObjectValidator,
-    /// The run-time objects that are stored but not applied, because of a conflict or a lack of resources.
+    /// The run-time objects that are stored but not applied, because of a conflict or a lack of
+    /// resources.
     skipped_objects: Vec<Skipped>,
     pub(crate) switch: Switch,
     stored_devices: HashSet<DeviceLocation>,
@@ -122,8 +123,8 @@ impl LocalState {
         self.keys.update(&self.file.config, self.switch.inventory.model(), &self.switch.manual);
     }
 
-    /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the address disappears, the old one stays
-    /// in use until a new one appears.
+    /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the
+    /// address disappears, the old one stays in use until a new one appears.
     pub(crate) fn reconcile_devices(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -143,7 +144,8 @@ impl LocalState {
         Ok(())
     }
 
-    /// The services that [`apply_config`](Self::apply_config) would remove or take ports from; `None` if it would fail.
+    /// The services that [`apply_config`](Self::apply_config) would remove or take ports from;
+    /// `None` if it would fail.
     pub(crate) fn services_closed_by(
         &self,
         cluster: &impl ClusterHooks,
@@ -160,7 +162,8 @@ impl LocalState {
         Some(closed_specs.collect())
     }
 
-    /// Applies a reloaded configuration file together with the run-time `objects`. Returns the changes and the skipped objects.
+    /// Applies a reloaded configuration file together with the run-time `objects`. Returns the
+    /// changes and the skipped objects.
     pub(crate) fn apply_config(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -187,7 +190,8 @@ impl LocalState {
         Ok((changes, self.skipped_objects.clone()))
     }
 
-    /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored, so the next start applies it.
+    /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored,
+    /// so the next start applies it.
     pub(crate) fn exit_on_error<T>(&self, result: Result<T, SwitchError>) -> Result<T, Error> {
         result.map_err(|error| {
             self.shutdown.request(ShutdownMode::Failed);

@@ -1,8 +1,9 @@
 //! Creates the daemon's parts, at a cold start or from the state of a hot restart.
 //!
-//! Both pass one readiness gate. Workers receive no packet until everything that this host knows is in effect: its devices, tables,
-//! DNS names, firewall rules and any keys that are ready. Meanwhile packets wait in the kernel, or the old process forwards them. The gate waits
-//! for no other host or program.
+//! Both pass one readiness gate. Workers receive no packet until everything that this host knows is
+//! in effect: its devices, tables, DNS names, firewall rules and any keys that are ready. Meanwhile
+//! packets wait in the kernel, or the old process forwards them. The gate waits for no other host
+//! or program.
 
 use std::path::Path;
 
@@ -36,8 +37,9 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Starts the daemon from the old process's state in a hot restart, with the workers paused. Also returns the inherited SAs in their
-    /// original order. An SA cannot encrypt until it is given the old process's sequence number.
+    /// Starts the daemon from the old process's state in a hot restart, with the workers paused.
+    /// Also returns the inherited SAs in their original order. An SA cannot encrypt until it is
+    /// given the old process's sequence number.
     pub fn start_from_handoff(
         path: &Path,
         mut state: HandoffState,
@@ -50,7 +52,8 @@ impl Daemon {
         Ok((daemon, sa_ends))
     }
 
-    /// Lets the workers receive packets. In a hot restart they begin once the old process has paused.
+    /// Lets the workers receive packets. In a hot restart they begin once the old process has
+    /// paused.
     fn open_gate(&mut self) -> Result<(), Error> {
         self.cluster.await_records(&mut self.local);
         let early_sas = self.local.keys.take_early_sas();
@@ -58,7 +61,8 @@ impl Daemon {
         self.local.switch.open_gate().map_err(Error::Switch)
     }
 
-    /// Creates the daemon and applies its initial configuration, but not yet the cluster view. The gate stays closed.
+    /// Creates the daemon and applies its initial configuration, but not yet the cluster view. The
+    /// gate stays closed.
     pub(crate) fn start_from(
         path: &Path,
         inherited: HandoffState,
@@ -105,7 +109,8 @@ impl Daemon {
         }
         let mut cluster =
             ClusterSync::start(identity, &config.host, inherited.view, inherited.keeps_gossip)?;
-        // Removing leftover TAPs is safe: their alias names this state directory, which the open store locks against other daemons.
+        // Removing leftover TAPs is safe: their alias names this state directory, which the open
+        // store locks against other daemons.
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }

@@ -1,4 +1,5 @@
-//! A daemon with memory ports and a temporary state directory, for the tests of this crate and of the crates that depend on it.
+//! A daemon with memory ports and a temporary state directory, for the tests of this crate and of
+//! the crates that depend on it.
 
 use std::fs;
 
@@ -32,8 +33,9 @@ impl TestDaemon {
     }
 }
 
-/// Writes the test configuration. Tests run in the host's network namespace, which must stay unchanged even if a port is published.
-/// Therefore `[outside]` names an existing device and has no subnets.
+/// Writes the test configuration. Tests run in the host's network namespace, which must stay
+/// unchanged even if a port is published. Therefore `[outside]` names an existing device and has no
+/// subnets.
 pub(crate) fn write_config(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
     let host_toml = format!(

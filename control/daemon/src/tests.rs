@@ -1,4 +1,5 @@
-//! Tests of the daemon with in-memory ports, and the helpers that they share with the tests of `cluster`.
+//! Tests of the daemon with in-memory ports, and the helpers that they share with the tests of
+//! `cluster`.
 
 mod config_file;
 mod peers;
@@ -45,7 +46,8 @@ impl TestDaemon {
         let state = HandoffState { remote_records, services, ..HandoffState::default() };
         let path = directory.path().join("heddle.toml");
         let mut daemon = Daemon::start_from(&path, state, &[], &mut FdList::default()).unwrap();
-        // The state directory has no node credentials, so the daemon would ignore an inherited view.
+        // The state directory has no node credentials, so the daemon would ignore an inherited
+        // view.
         daemon.cluster.set_view_for_test(self.daemon.cluster_view().clone());
         Self { daemon, directory }
     }
@@ -138,7 +140,8 @@ pub(crate) fn memory_endpoint(network: &str, name: &str) -> Value {
     json!({ "network": network, "name": name, "kind": "memory" })
 }
 
-/// Generates an object's name, its JSON body and a patch for it. `variant` selects the subnet, address or related object.
+/// Generates an object's name, its JSON body and a patch for it. `variant` selects the subnet,
+/// address or related object.
 fn request_parts(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
     let network_patch = json!({ "network": format!("n{variant}") });
     let (keys, patch) = match kind {

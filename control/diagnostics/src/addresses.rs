@@ -8,8 +8,9 @@ use dataplane::wire::{arp, ethernet, ipv4, ipv6};
 use model::{Endpoint, Model};
 use zerocopy::FromBytes;
 
-/// Fills in the missing source and destination MAC addresses of an IP or ARP frame, as the sending endpoint would set them. The sender is
-/// the endpoint at `port`, or else the endpoint that has the packet's source IP address.
+/// Fills in the missing source and destination MAC addresses of an IP or ARP frame, as the sending
+/// endpoint would set them. The sender is the endpoint at `port`, or else the endpoint that has the
+/// packet's source IP address.
 pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
     let addresses =
@@ -33,7 +34,8 @@ pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut
     header.destination = mac.unwrap_or_default();
 }
 
-/// The packet's source and destination IP addresses. For an ARP request, the destination is the broadcast address.
+/// The packet's source and destination IP addresses. For an ARP request, the destination is the
+/// broadcast address.
 fn ip_addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match ethertype {
         ethernet::IPV4 => ipv4::Header::ref_from_prefix(packet)
@@ -51,7 +53,8 @@ fn ip_addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// The destination MAC address for an IP multicast address (RFC 1112, 6.4; RFC 2464, 7) or broadcast address; `None` for unicast.
+/// The destination MAC address for an IP multicast address (RFC 1112, 6.4; RFC 2464, 7) or
+/// broadcast address; `None` for unicast.
 pub(crate) fn group_mac(address: IpAddr, is_subnet_broadcast: bool) -> Option<MacAddr> {
     match address {
         IpAddr::V4(v4) if v4.is_broadcast() || is_subnet_broadcast => Some(MacAddr::BROADCAST),

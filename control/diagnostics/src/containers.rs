@@ -17,8 +17,8 @@ pub(crate) struct ContainerEndpoint<'m> {
     engine_network: &'m str,
 }
 
-/// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK` if that is ambiguous.
-/// An endpoint for which both are ambiguous gets no label.
+/// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK`
+/// if that is ambiguous. An endpoint for which both are ambiguous gets no label.
 #[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Labels {
     /// By the endpoint's name.
@@ -36,7 +36,8 @@ impl Labels {
     /// The labels of the endpoints of all hosts.
     pub fn with_remotes(model: &Model) -> Self {
         let mut labels = Self::assign_labels(model, all_attachments(model).collect());
-        // Local endpoints keep the labels that `Self::of` gives them, even if a container on another host has the same name.
+        // Local endpoints keep the labels that `Self::of` gives them, even if a container on
+        // another host has the same name.
         labels.endpoints.extend(Self::of(model).endpoints);
         labels
     }
@@ -115,12 +116,14 @@ impl<'m> ContainerEndpoint<'m> {
     }
 }
 
-/// The endpoints of the container `name`, local ones first. Empty if a port or a service has that name, since those take precedence.
+/// The endpoints of the container `name`, local ones first. Empty if a port or a service has that
+/// name, since those take precedence.
 pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerEndpoint<'m>> {
     if is_port_or_service_name(model, name) {
         return Vec::new();
     }
-    // Kubernetes pods are also matched by their alias, in which a long `NAMESPACE/POD` name is shortened.
+    // Kubernetes pods are also matched by their alias, in which a long `NAMESPACE/POD` name is
+    // shortened.
     let alias =
         name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
     let has_name = |attachment: &ContainerEndpoint<'_>| {

@@ -8,10 +8,11 @@
 //! | [`replay`] | an offline engine with the real pipeline and host stack, fed from captures | the command line |
 //! | [`explain`] | simulates one packet on that engine, with private copies of the tables | both |
 //!
-//! The recording side, which runs in the workers, is `pipelines::observe`. The advice that `explain`
-//! gives for each drop reason is in `pipelines` too.
+//! The recording side, which runs in the workers, is `pipelines::observe`. The advice that
+//! `explain` gives for each drop reason is in `pipelines` too.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod addresses;

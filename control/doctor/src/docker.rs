@@ -1,4 +1,5 @@
-//! Checks heddle's plugins in the local Docker Engine, and that all nodes of its swarm are members of heddle's cluster.
+//! Checks heddle's plugins in the local Docker Engine, and that all nodes of its swarm are members
+//! of heddle's cluster.
 
 use std::path::Path;
 
@@ -148,7 +149,8 @@ fn check_local_enrolment(node: &Node, health: &Health) -> Check {
     if !health.members.is_empty() {
         return check.ok("enrolled in the cluster");
     }
-    // Without `swarm_setup` this is only a warning, because a single-node swarm works without a cluster.
+    // Without `swarm_setup` this is only a warning, because a single-node swarm works without a
+    // cluster.
     check.problem(
         node.swarm_setup,
         "in a swarm, but not enrolled in heddle's cluster, so its tasks cannot reach other nodes",

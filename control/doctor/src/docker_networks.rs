@@ -1,4 +1,5 @@
-//! Finds Docker networks on different hosts that use the same subnet, but are not connected because heddle has them as separate networks.
+//! Finds Docker networks on different hosts that use the same subnet, but are not connected because
+//! heddle has them as separate networks.
 
 use std::collections::BTreeMap;
 

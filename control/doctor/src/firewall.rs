@@ -1,4 +1,5 @@
-//! Checks for other programs' firewall rules that block forwarded traffic or connections to the host.
+//! Checks for other programs' firewall rules that block forwarded traffic or connections to the
+//! host.
 
 use std::fs;
 
@@ -11,7 +12,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::{Check, Daemon, Network, Port, Purpose, Setup};
 
-/// The maximum number of peer addresses against which the firewall's input chains are evaluated. Path probes still cover all peers.
+/// The maximum number of peer addresses against which the firewall's input chains are evaluated.
+/// Path probes still cover all peers.
 const MAX_EVALUATED_PEERS: usize = 16;
 
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
@@ -58,7 +60,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     }
     for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
         let device = host_device_for(setup, daemon, &outside, subnet);
-        // Not a failure: a host's firewall is expected to block containers from the host's ports, as it does with a Linux bridge.
+        // Not a failure: a host's firewall is expected to block containers from the host's ports,
+        // as it does with a Linux bridge.
         if let Outcome::Blocked(rule) = report.to_gateway(&device, subnet, will_add_rules) {
             let detail = format!(
                 "{rule} closes the host's ports to endpoints, except those with a rule of their own"
@@ -75,7 +78,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     checks
 }
 
-/// The name of the host device through which a subnet is routed; if the daemon is not running, the name that it will use.
+/// The name of the host device through which a subnet is routed; if the daemon is not running, the
+/// name that it will use.
 fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
     let network = setup.routed_networks().find(|network| network.subnets.contains(&subnet));
     let current_device_name = || {
@@ -94,7 +98,8 @@ fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: Ip
     }
 }
 
-/// Warns of firewall rules that match the shared link (the one TAP that older versions used for all networks), and of networks still on it.
+/// Warns of firewall rules that match the shared link (the one TAP that older versions used for all
+/// networks), and of networks still on it.
 fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
     let uses_shared_link = |network: &&Network| {
         let mut subnets = network.subnets.iter();
@@ -135,7 +140,8 @@ fn migration_advice(outside: &Outside) -> String {
     )
 }
 
-/// Warns if a firewall rule blocks a published port that heddle's userspace proxy serves. For a range, both ends are checked.
+/// Warns if a firewall rule blocks a published port that heddle's userspace proxy serves. For a
+/// range, both ends are checked.
 fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
     let is_ipv4 = version == Version::V4;
     let has_backends = port.backend_subnets.iter().any(|net| net.addr().is_ipv4() == is_ipv4);
@@ -159,13 +165,15 @@ fn has_global_ipv6(outside: &Outside) -> bool {
     })
 }
 
-/// Reports the worst firewall verdict among the kinds of traffic that the host forwards for one subnet.
+/// Reports the worst firewall verdict among the kinds of traffic that the host forwards for one
+/// subnet.
 fn check_forwarding(report: &Report, entries: &[Forwarding], will_add_rules: bool) -> Check {
     let check = Check::new("firewall", entries[0].subnet);
     let outcomes = entries.iter().map(|entry| {
         (if will_add_rules { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
     });
-    // Ignore a rule that may block only some containers or published ports: it does not affect the whole subnet.
+    // Ignore a rule that may block only some containers or published ports: it does not affect the
+    // whole subnet.
     let outcomes = outcomes.filter(|(outcome, traffic)| {
         *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });
@@ -202,7 +210,8 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let source_label = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let check = Check::new("firewall", port);
     let traffic = port.purpose.name();
-    // Without a peer address to test with, a rule that allows only certain sources looks like a block, so it is only a warning.
+    // Without a peer address to test with, a rule that allows only certain sources looks like a
+    // block, so it is only a warning.
     let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
     let traffic = format!("{traffic} from {source_label}");
     Some(check_outcome(check, &outcome, traffic, from.is_some(), &ok_detail))

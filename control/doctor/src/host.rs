@@ -1,4 +1,5 @@
-//! Checks the host's devices, its IP forwarding sysctls, and that it has a route to each network's subnets.
+//! Checks the host's devices, its IP forwarding sysctls, and that it has a route to each network's
+//! subnets.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Checks the process's capabilities and the kernel's features. Each feature is tried in a temporary network namespace.
+//! Checks the process's capabilities and the kernel's features. Each feature is tried in a
+//! temporary network namespace.
 
 use std::error::Error;
 use std::fs;
@@ -66,7 +67,8 @@ fn check_privileges(missing: &str, daemon: &Daemon) -> Check {
     }
 }
 
-/// Checks that IPv6 is enabled in the host's kernel. That is needed only if the host itself is attached to an IPv6 network.
+/// Checks that IPv6 is enabled in the host's kernel. That is needed only if the host itself is
+/// attached to an IPv6 network.
 fn check_ipv6(setup: &Setup) -> Option<Check> {
     let has_ipv6 = |network: &&crate::Network| {
         network.includes_host && network.subnets.iter().any(|subnet| subnet.addr().is_ipv6())

@@ -13,7 +13,8 @@
 //! | `swarm_networks` | a swarm's networks that heddle does not serve, and the host's routes to the others |
 //! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod docker;
@@ -53,7 +54,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state of heddle on the host.
 #[derive(Debug)]
 pub enum Daemon {
-    /// The daemon is running. Holds the results of its probes to peers, or the reason why there are none.
+    /// The daemon is running. Holds the results of its probes to peers, or the reason why there are
+    /// none.
     Running(Result<Vec<PathResult>, String>),
     /// The daemon is not running. Holds the tunnel paths that `heddle doctor` has to probe itself.
     Stopped(Vec<Path>),
@@ -67,9 +69,11 @@ impl Daemon {
     }
 }
 
-/// Runs all checks in the calling thread's network namespace. Fails if the async runtime cannot start.
+/// Runs all checks in the calling thread's network namespace. Fails if the async runtime cannot
+/// start.
 pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
-    // Probing takes a few sockets per peer, so the open file limit is raised. If a socket still cannot be opened, its check is skipped.
+    // Probing takes a few sockets per peer, so the open file limit is raised. If a socket still
+    // cannot be opened, its check is skipped.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,4 +1,5 @@
-//! Checks the host's cluster membership: its role, the quorum, NAT between members, clock offsets and certificate expiry.
+//! Checks the host's cluster membership: its role, the quorum, NAT between members, clock offsets
+//! and certificate expiry.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
@@ -8,7 +9,8 @@ use cluster::{Health, MemberHealth, Probe};
 use crate::Check;
 
 const MAX_CLOCK_OFFSET_MS: u64 = 5_000;
-/// Certificate renewal starts 45 days before expiry, so fewer remaining days than this mean that renewal is failing.
+/// Certificate renewal starts 45 days before expiry, so fewer remaining days than this mean that
+/// renewal is failing.
 const MIN_CERTIFICATE_DAYS: i64 = 30;
 const DAY_SECONDS: i64 = 86_400;
 

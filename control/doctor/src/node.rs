@@ -10,11 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Check, docker, membership};
 
-/// The free space below which the check fails, because the state store cannot grow. Below `LOW_THRESHOLD_MIB` it only warns.
+/// The free space below which the check fails, because the state store cannot grow. Below
+/// `LOW_THRESHOLD_MIB` it only warns.
 const FULL_THRESHOLD_MIB: u64 = 1;
 const LOW_THRESHOLD_MIB: u64 = 64;
 
-/// The input of the disk, Docker and cluster membership checks. `GET /v1/cluster/health` returns it.
+/// The input of the disk, Docker and cluster membership checks. `GET /v1/cluster/health` returns
+/// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
@@ -32,13 +34,15 @@ pub struct Node {
 }
 
 impl Node {
-    /// Builds the input from the `[host]` settings. `cluster` is the running daemon's cluster health, or `None` if no daemon runs.
+    /// Builds the input from the `[host]` settings. `cluster` is the running daemon's cluster
+    /// health, or `None` if no daemon runs.
     pub fn new(host: &config::Host, cluster: Option<Health>) -> Self {
         let config::Host { state, docker, swarm, swarm_setup, .. } = host.clone();
         Self { state, docker, swarm, swarm_setup, cluster }
     }
 
-    /// Runs the checks. Without a daemon, only disk space is checked. Fails if the async runtime cannot start.
+    /// Runs the checks. Without a daemon, only disk space is checked. Fails if the async runtime
+    /// cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
         self.check_during(&docker::PluginSetup::Done)
     }

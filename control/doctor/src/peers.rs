@@ -1,4 +1,5 @@
-//! Checks the control connections, the VXLAN and ESP tunnels and the path MTU to each peer. A check passes only if a probe was answered.
+//! Checks the control connections, the VXLAN and ESP tunnels and the path MTU to each peer. A check
+//! passes only if a probe was answered.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -11,7 +12,8 @@ use protocols::path_probe::{Outcome, Path, PathResult};
 use crate::{Check, Daemon, Peer, Setup, join_all, probes};
 
 struct ProbeResults<'a> {
-    /// Probe results, keyed by peer name and whether the path is encrypted; or the reason that no probes were sent.
+    /// Probe results, keyed by peer name and whether the path is encrypted; or the reason that no
+    /// probes were sent.
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
     /// For each address that answers ICMP echo: whether it also answers requests of the full MTU.
     echo_results: HashMap<IpAddr, bool>,
@@ -58,7 +60,8 @@ async fn probe_paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, 
         Daemon::Inaccessible => return Err("probes need access to heddle's API".to_owned()),
         Daemon::Stopped(paths) => paths,
     };
-    // Only cleartext overlays with a configured VNI can be probed: allocated VNIs are in the state store, which is not read here.
+    // Only cleartext overlays with a configured VNI can be probed: allocated VNIs are in the state
+    // store, which is not read here.
     let is_usable = |path: &&Path| {
         let overlay = path.network.spec.overlay.as_ref();
         overlay.is_some_and(|overlay| !overlay.encrypted && overlay.vni.is_some())
@@ -79,7 +82,8 @@ async fn probe_paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, 
     })
 }
 
-/// Whether the underlay device, or a device below it, has an XDP program. A program left by a stopped heddle would drop probe replies.
+/// Whether the underlay device, or a device below it, has an XDP program. A program left by a
+/// stopped heddle would drop probe replies.
 fn has_xdp_program(setup: &Setup) -> Option<bool> {
     let underlay_name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
     let mut netlink = Netlink::open().ok()?;
@@ -98,8 +102,8 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
     Some(false)
 }
 
-/// Pings the peers, unless a daemon runs and does so itself. Returns, for each peer that replies, whether it
-/// also replies to full-MTU requests. The result is empty without `CAP_NET_RAW`.
+/// Pings the peers, unless a daemon runs and does so itself. Returns, for each peer that replies,
+/// whether it also replies to full-MTU requests. The result is empty without `CAP_NET_RAW`.
 async fn ping_all_peers(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     let echo_params = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
     let Some((source, first_peer)) = echo_params else { return HashMap::new() };
@@ -140,7 +144,8 @@ impl ProbeResults<'_> {
         match &self.tcp_results[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
             Err(error) if probes::is_local_resource_error(error) => check.skip(error),
-            // A refused connection is expected during first setup, when the peer may not run heddle yet either.
+            // A refused connection is expected during first setup, when the peer may not run heddle
+            // yet either.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
                 self.daemon_runs,
                 format!("{to} refuses TCP connections"),
@@ -192,7 +197,8 @@ impl ProbeResults<'_> {
         }
     }
 
-    /// Checks the path MTU to a peer, from the probes sent through the tunnel or, if there are none, from ICMP echo.
+    /// Checks the path MTU to a peer, from the probes sent through the tunnel or, if there are
+    /// none, from ICMP echo.
     fn check_mtu(&self, check: Check, peer: &Peer) -> Check {
         let widest_path_with = |outcome| {
             let paths =

@@ -16,7 +16,8 @@ use switch::plane::has_vxlan_device;
 
 use crate::report::Check;
 
-/// The number of conflicts for which the owning program is looked up. Each look-up reads the descriptors of every process.
+/// The number of conflicts for which the owning program is looked up. Each look-up reads the
+/// descriptors of every process.
 const MAX_OWNER_LOOKUPS: usize = 16;
 
 /// A port, or a range of ports, that heddle uses.
@@ -34,7 +35,8 @@ pub struct Port {
     pub first: u16,
     /// The last port.
     pub last: u16,
-    /// Whether heddle needs the port now. If not, it needs the port only once an overlay, an encrypted network or a cluster is added.
+    /// Whether heddle needs the port now. If not, it needs the port only once an overlay, an
+    /// encrypted network or a cluster is added.
     pub is_required: bool,
     /// The name and local address of another program that has bound the port.
     pub taken_by: Option<String>,
@@ -62,9 +64,11 @@ pub enum Purpose {
     Published,
 }
 
-/// Sets [`Port::taken_by`] for each port that another process has bound. heddle's own VXLAN device, in the namespace `netns`, is ignored.
+/// Sets [`Port::taken_by`] for each port that another process has bound. heddle's own VXLAN device,
+/// in the namespace `netns`, is ignored.
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
-    // List all listeners before heddle's own sockets, so that a socket opened in between is not attributed to another program.
+    // List all listeners before heddle's own sockets, so that a socket opened in between is not
+    // attributed to another program.
     let listeners = listeners();
     let inodes = own_socket_inodes();
     let (local, foreign): (Vec<_>, Vec<_>) =
@@ -87,7 +91,8 @@ pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     }
 }
 
-/// The TCP and UDP ports that heddle needs for `model`. An underlay on AF_XDP (`uses_af_xdp`) needs no sockets for tunnels.
+/// The TCP and UDP ports that heddle needs for `model`. An underlay on AF_XDP (`uses_af_xdp`) needs
+/// no sockets for tunnels.
 pub(crate) fn required_ports(
     config: &Config,
     model: &Model,
@@ -143,7 +148,8 @@ pub(crate) fn required_ports(
     ports
 }
 
-/// Returns one check for each port, except that all published ports without a conflict are summarized in a single check.
+/// Returns one check for each port, except that all published ports without a conflict are
+/// summarized in a single check.
 pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
     let is_free_published =
         |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
@@ -165,7 +171,8 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
 }
 
 impl Port {
-    /// Creates a TCP port range that is required now, belongs to no service and has no known conflict.
+    /// Creates a TCP port range that is required now, belongs to no service and has no known
+    /// conflict.
     fn new(purpose: Purpose, address: Option<IpAddr>, first: u16, last: u16) -> Self {
         Self {
             purpose,
@@ -184,7 +191,8 @@ impl Port {
         if self.is_tcp { protocol::TCP } else { protocol::UDP }
     }
 
-    /// Whether this is a published port that other hosts can reach over IPv4 (if `is_ipv4`) or IPv6.
+    /// Whether this is a published port that other hosts can reach over IPv4 (if `is_ipv4`) or
+    /// IPv6.
     pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
         self.purpose == Purpose::Published
             && self
@@ -192,7 +200,8 @@ impl Port {
                 .is_none_or(|address| address.is_ipv4() == is_ipv4 && !address.is_loopback())
     }
 
-    /// Whether a listener conflicts with this port. `accepts_ipv4` is called only for a listener at `::`.
+    /// Whether a listener conflicts with this port. `accepts_ipv4` is called only for a listener at
+    /// `::`.
     fn collides(&self, other: &Listener, accepts_ipv4: impl Fn(&Listener) -> bool) -> bool {
         let other_ip = other.address.ip();
         self.protocol() == other.protocol
@@ -243,7 +252,8 @@ fn own_socket_inodes() -> HashSet<u64> {
     fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(socket_inode).collect()
 }
 
-/// Whether an IPv6 listener has `IPV6_V6ONLY`. The kernel does not list the option, so this tries to bind the same port on IPv4.
+/// Whether an IPv6 listener has `IPV6_V6ONLY`. The kernel does not list the option, so this tries
+/// to bind the same port on IPv4.
 fn is_ipv6_only(listener: &Listener) -> bool {
     let address = (Ipv4Addr::LOCALHOST, listener.address.port());
     match listener.protocol {

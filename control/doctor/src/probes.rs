@@ -1,4 +1,5 @@
-//! The probes that `heddle doctor` sends itself: TCP connections and, while no daemon runs, VXLAN probes and ICMP echo requests.
+//! The probes that `heddle doctor` sends itself: TCP connections and, while no daemon runs, VXLAN
+//! probes and ICMP echo requests.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -25,7 +26,8 @@ const SHORT_ECHO_BYTES: u16 = 64;
 const ECHO_INTERVAL_TICKS: usize = 50;
 const ECHO_ROUNDS: usize = 4;
 
-/// Tests a TCP connection to `to`. It binds to `source`, if given, because the peer identifies this host by that address.
+/// Tests a TCP connection to `to`. It binds to `source`, if given, because the peer identifies this
+/// host by that address.
 pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<()> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if let Some(source) = source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
@@ -34,7 +36,8 @@ pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Resul
     timeout(PROBE_TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?.map(drop)
 }
 
-/// Sends the daemon's VXLAN probes over unencrypted `paths`. `local` is the daemon's underlay address and VXLAN port.
+/// Sends the daemon's VXLAN probes over unencrypted `paths`. `local` is the daemon's underlay
+/// address and VXLAN port.
 pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec<PathResult>> {
     let receiver = Receiver::open(local)?;
     let mut senders = HashMap::new();
@@ -73,7 +76,8 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     Ok(probes.results(|peer| rx_counts.get(&peer).copied().unwrap_or_default()))
 }
 
-/// Receives the datagrams for a UDP port. If a stopped heddle's VXLAN device still holds the port, it reads copies from a raw socket.
+/// Receives the datagrams for a UDP port. If a stopped heddle's VXLAN device still holds the port,
+/// it reads copies from a raw socket.
 struct Receiver {
     socket: UdpSocket,
     local: SocketAddr,
@@ -97,7 +101,8 @@ impl Receiver {
         Ok(Self { socket, local, is_raw })
     }
 
-    /// Extracts the UDP payload; `None` for another port's datagram. Packets from a raw socket include the UDP and IPv4 headers.
+    /// Extracts the UDP payload; `None` for another port's datagram. Packets from a raw socket
+    /// include the UDP and IPv4 headers.
     fn udp_payload<'p>(&self, packet: &'p [u8]) -> Option<&'p [u8]> {
         if !self.is_raw {
             return Some(packet);
@@ -119,8 +124,8 @@ fn open_sender(address: IpAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Pings `peers` with small and with `mtu`-sized echo requests. Returns, for each peer that replies, whether the large requests got
-/// replies.
+/// Pings `peers` with small and with `mtu`-sized echo requests. Returns, for each peer that
+/// replies, whether the large requests got replies.
 pub(crate) async fn ping_peers(
     source: IpAddr,
     peers: &[IpAddr],

@@ -54,7 +54,8 @@ impl Report {
 }
 
 impl Check {
-    /// Starts a check result, with the status skipped. Complete it with `ok`, `skip`, `warn` or `fail`.
+    /// Starts a check result, with the status skipped. Complete it with `ok`, `skip`, `warn` or
+    /// `fail`.
     pub fn new(check: &str, subject: impl Display) -> Self {
         let check = check.to_owned();
         let subject = escape(subject);
@@ -114,7 +115,8 @@ impl Display for Report {
     }
 }
 
-/// Escapes control characters, so that names of processes, devices and firewall chains cannot add lines or control the terminal.
+/// Escapes control characters, so that names of processes, devices and firewall chains cannot add
+/// lines or control the terminal.
 fn escape(text: impl Display) -> String {
     let mut escaped = String::new();
     for character in text.to_string().chars() {

@@ -19,7 +19,8 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let network_upstreams = || setup.networks.iter().map(|network| network.upstreams.as_ref());
     let mut checks = Vec::new();
     let mut servers = Vec::new();
-    // If no network exists yet, resolv.conf is still checked, because new networks use its servers by default.
+    // If no network exists yet, resolv.conf is still checked, because new networks use its servers
+    // by default.
     if setup.networks.is_empty() || network_upstreams().any(|upstreams| upstreams.is_none()) {
         let file_check = || Check::new("resolver", ResolvConf::PATH);
         match ResolvConf::read(ResolvConf::PATH) {
@@ -51,7 +52,8 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     checks
 }
 
-/// Whether a `working` DNS server precedes `server` in every list of upstream servers that contains `server`.
+/// Whether a `working` DNS server precedes `server` in every list of upstream servers that contains
+/// `server`.
 fn is_fallback(server: SocketAddr, lists: &[&[SocketAddr]], working: &[SocketAddr]) -> bool {
     lists.iter().filter(|list| list.contains(&server)).all(|list| {
         list.iter().take_while(|other| **other != server).any(|earlier| working.contains(earlier))

@@ -125,7 +125,8 @@ impl Setup {
         Self::build(config, model, devices, false, is_member)
     }
 
-    /// Like [`new`](Self::new), for a running switch. It also takes into account whether VXLAN goes through the kernel instead of AF_XDP.
+    /// Like [`new`](Self::new), for a running switch. It also takes into account whether VXLAN goes
+    /// through the kernel instead of AF_XDP.
     pub fn of_switch(
         config: &Config,
         switch: &Switch,
@@ -193,7 +194,8 @@ impl Setup {
         }
     }
 
-    /// Predicts the [`Setup`] of a daemon started on this host with `model`. Fails if the host's routes cannot be listed.
+    /// Predicts the [`Setup`] of a daemon started on this host with `model`. Fails if the host's
+    /// routes cannot be listed.
     pub fn predicted(
         config: &Config,
         model: &Model,
@@ -226,7 +228,8 @@ impl Setup {
         Ok(setup)
     }
 
-    /// Records in [`Network::unrouted`] each subnet that gets no host route. `conflict` returns what a subnet overlaps, if anything.
+    /// Records in [`Network::unrouted`] each subnet that gets no host route. `conflict` returns
+    /// what a subnet overlaps, if anything.
     pub fn note_unrouted<'a>(&mut self, conflict: impl Fn(&Candidate) -> Option<&'a Conflict>) {
         let to_unrouted = |candidate: Candidate| {
             let conflict = conflict(&candidate)?;
@@ -279,14 +282,16 @@ impl Network {
     }
 }
 
-/// A phrase such as "VXLAN, ESP bypass", which lists the traffic that AF_XDP on the underlay receives before the kernel's firewall.
+/// A phrase such as "VXLAN, ESP bypass", which lists the traffic that AF_XDP on the underlay
+/// receives before the kernel's firewall.
 fn describe_bypass(underlay: &Underlay, vxlan_on_xdp: bool) -> String {
     let mut traffic = if vxlan_on_xdp { vec!["VXLAN", "ESP"] } else { vec!["ESP"] };
     traffic.extend(underlay.spec.direct_return.then_some("published ports"));
     format!("{} {}", traffic.join(", "), if traffic.len() == 1 { "bypasses" } else { "bypass" })
 }
 
-/// The configuration assumed for a host without a configuration file: the defaults, with the default route's device as the underlay.
+/// The configuration assumed for a host without a configuration file: the defaults, with the
+/// default route's device as the underlay.
 pub fn assumed_config() -> Config {
     let with_underlay = || {
         let mut netlink = Netlink::open().ok()?;

@@ -23,7 +23,8 @@ pub struct SpoofingEndpoint {
     pub addresses: Vec<IpAddr>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,
-    /// The MAC address that a guest, or a machine behind an existing device, should send from and does not.
+    /// The MAC address that a guest, or a machine behind an existing device, should send from and
+    /// does not.
     #[serde(default)]
     pub expected_mac: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Checks that heddle serves the networks of a swarm, and reports how the host routes the subnets that the swarm chose.
+//! Checks that heddle serves the networks of a swarm, and reports how the host routes the subnets
+//! that the swarm chose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -67,7 +68,8 @@ struct Keys {
     swarm_subnet: bool,
 }
 
-/// Checks the host's routes to a swarm's networks and, on a swarm manager, that heddle serves each of them.
+/// Checks the host's routes to a swarm's networks and, on a swarm manager, that heddle serves each
+/// of them.
 pub fn check_swarm_networks(client: &Client, node: &Node) -> Result<Vec<Check>, client::Error> {
     let List { networks } = serde_json::from_value(client.fetch("/v1/networks")?)?;
     let mut checks = Vec::new();
@@ -175,8 +177,9 @@ fn check_listed(network: &Listed, served: &BTreeMap<String, Keys>, state: &Path)
     }
 }
 
-/// Reports a network that was made for a swarm, but is not in this swarm's list. Earlier versions left such networks without the key
-/// `swarm`. Their names have the start of a swarm's ID, which unlike that of a local network is not hexadecimal.
+/// Reports a network that was made for a swarm, but is not in this swarm's list. Earlier versions
+/// left such networks without the key `swarm`. Their names have the start of a swarm's ID, which
+/// unlike that of a local network is not hexadecimal.
 fn check_unlisted(name: &str, keys: &Keys) -> Option<Check> {
     let is_swarm_id = |id: &str| {
         id.len() == SHORT_ID_LEN

@@ -1,5 +1,6 @@
-//! Deletes [stale](crate::stale) entries of the kernel's conntrack table, on a thread of its own. For each dump the kernel visits every
-//! bucket and every entry, which takes 10 ms for an empty table and grows with the host's connections.
+//! Deletes [stale](crate::stale) entries of the kernel's conntrack table, on a thread of its own.
+//! For each dump the kernel visits every bucket and every entry, which takes 10 ms for an empty
+//! table and grows with the host's connections.
 
 use std::fs;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +19,8 @@ const ENTRIES_PER_EMPTY_DUMP: usize = 4096;
 const MAX_SELECTIONS: usize = 8;
 const DUMP_ATTEMPTS: usize = 3;
 
-/// The latest NAT rules. The control thread sets them before it installs them, and the cleanup threads read them.
+/// The latest NAT rules. The control thread sets them before it installs them, and the cleanup
+/// threads read them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedRules(Arc<Mutex<Arc<HostSetup>>>);
 
@@ -108,7 +110,8 @@ impl Dumper {
         self.delete_stale_among(&changes.selections(), |_| true, changes, rules);
     }
 
-    /// Deletes the stale entries that `is_selected` accepts. `selections` must include all of those.
+    /// Deletes the stale entries that `is_selected` accepts. `selections` must include all of
+    /// those.
     pub(crate) fn delete_stale_among(
         &mut self,
         selections: &[Selection],
@@ -148,7 +151,8 @@ impl Dumper {
         let mut attempt = || {
             let mut socket = self.socket.take().map_or_else(Conntrack::open, Ok)?;
             work(&mut socket)?;
-            // Keep the socket only on success: an unfinished dump would block further requests on it.
+            // Keep the socket only on success: an unfinished dump would block further requests on
+            // it.
             self.socket = Some(socket);
             Ok(())
         };
@@ -167,7 +171,8 @@ impl Dumper {
     }
 }
 
-/// Lists entries with one dump for each selection, or with one of the whole table if that is faster.
+/// Lists entries with one dump for each selection, or with one of the whole table if that is
+/// faster.
 fn list(
     socket: &mut Conntrack,
     selections: &[Selection],

@@ -1,8 +1,9 @@
 //! Gives the networks' devices their addresses, routes, sysctls and neighbour entries.
 //!
-//! IPv4 subnets do not get the kernel's own route, which has link scope: Docker refuses the pool of an IPAM driver if
-//! it overlaps such a route, and heddle's driver offers the subnets of existing networks. A device that is
-//! [policy-routed](NetworkDevice::policy_routed) has no route in the main table at all.
+//! IPv4 subnets do not get the kernel's own route, which has link scope: Docker refuses the pool of
+//! an IPAM driver if it overlaps such a route, and heddle's driver offers the subnets of existing
+//! networks. A device that is [policy-routed](NetworkDevice::policy_routed) has no route in the
+//! main table at all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -29,11 +30,14 @@ pub(crate) enum Error {
 /// The configuration that has been applied to the networks' devices.
 #[derive(Debug, Default)]
 pub(crate) struct Devices {
-    /// By device name: its ifindex, and the desired state for which its sysctls and neighbour entries were last set.
+    /// By device name: its ifindex, and the desired state for which its sysctls and neighbour
+    /// entries were last set.
     applied: BTreeMap<String, (u32, Option<NetworkDevice>)>,
-    /// Permanent neighbour entries, by device. Offloaded flows need them while heddle is down and cannot answer ARP.
+    /// Permanent neighbour entries, by device. Offloaded flows need them while heddle is down and
+    /// cannot answer ARP.
     neighbors: BTreeMap<String, BTreeMap<IpAddr, MacAddr>>,
-    /// The subnets for which heddle has installed a route. Device addresses outside them belong to the administrator.
+    /// The subnets for which heddle has installed a route. Device addresses outside them belong to
+    /// the administrator.
     pub(crate) own_subnets: BTreeSet<IpNet>,
     /// Whether this process has seen that its devices have no marked routes.
     has_no_marked_routes: bool,
@@ -42,14 +46,16 @@ pub(crate) struct Devices {
 /// The number of routes in all tables, by device and prefix.
 type RouteCounts = HashMap<(Option<u32>, Prefix), usize>;
 
-/// Disables IPv6 on a new TAP, so that it sends nothing until its network has IPv6. Call it before the device is up.
+/// Disables IPv6 on a new TAP, so that it sends nothing until its network has IPv6. Call it before
+/// the device is up.
 pub fn prepare_device(name: &str) {
     // Errors are ignored: these sysctls do not exist in a kernel without IPv6.
     let _ = forwarding::set_device_sysctl(false, name, "disable_ipv6", "1");
     let _ = forwarding::set_device_sysctl(false, name, "accept_ra", "0");
 }
 
-/// The routes of this many devices are added again instead of being looked for. The kernel visits every route of a table for a dump.
+/// The routes of this many devices are added again instead of being looked for. The kernel visits
+/// every route of a table for a dump.
 const MAX_DEVICES_WITHOUT_DUMP: usize = 64;
 
 impl Devices {
@@ -113,7 +119,8 @@ impl Devices {
         result
     }
 
-    /// Removes the marked routes that heddle's devices should not have, and the host's address from a device that needs none any more.
+    /// Removes the marked routes that heddle's devices should not have, and the host's address from
+    /// a device that needs none any more.
     fn remove_marked_routes(
         &self,
         netlink: &mut Netlink,
@@ -152,7 +159,8 @@ impl Devices {
         is_new: bool,
         has_rules: bool,
     ) -> Result<(), Error> {
-        // Restore the MAC address and link state: udev changes the MAC of a new device, and network managers set unknown devices down.
+        // Restore the MAC address and link state: udev changes the MAC of a new device, and network
+        // managers set unknown devices down.
         if link.mac != device.mac {
             restore_mac(netlink, device, link.index)?;
         }
@@ -203,7 +211,8 @@ impl Devices {
         Ok(())
     }
 
-    /// Marks heddle's devices whose ifindex is in `links` for full reconfiguration. Returns whether any was marked.
+    /// Marks heddle's devices whose ifindex is in `links` for full reconfiguration. Returns whether
+    /// any was marked.
     pub(crate) fn handle_link_events(&mut self, links: &BTreeSet<u32>) -> bool {
         let changed_devices = self.applied.values_mut().filter(|(index, _)| links.contains(index));
         changed_devices.map(|(_, state)| *state = None).count() > 0
@@ -263,7 +272,8 @@ fn add_routes(
     Ok(())
 }
 
-/// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached the wrong one.
+/// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached
+/// the wrong one.
 fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
     let set_notify = |value| {
         forwarding::set_device_sysctl(true, &device.name, "arp_notify", value)?;
@@ -279,14 +289,17 @@ fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::R
     let set_sysctl =
         |is_v4, key, value| forwarding::set_device_sysctl(is_v4, &device.name, key, value);
     set_sysctl(false, "accept_ra", "0")?;
-    // `route_localnet` is needed for published ports at 127.0.0.1. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
+    // `route_localnet` is needed for published ports at 127.0.0.1. heddle's input chain drops
+    // endpoints' packets for 127.0.0.0/8.
     set_sysctl(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
     if device.policy_routed.is_some() {
-        // The main table routes endpoints' addresses elsewhere, so strict reverse-path filtering would drop their packets.
+        // The main table routes endpoints' addresses elsewhere, so strict reverse-path filtering
+        // would drop their packets.
         set_sysctl(true, "rp_filter", "2")?;
     }
     if !device.is_bridge {
-        // Answer ARP only for this device's addresses: an endpoint may use the same address as another device of the host.
+        // Answer ARP only for this device's addresses: an endpoint may use the same address as
+        // another device of the host.
         set_sysctl(true, "arp_ignore", "1")?;
         set_sysctl(false, "accept_dad", "0")?;
         set_sysctl(false, "disable_ipv6", if has_ipv6 { "0" } else { "1" })?;

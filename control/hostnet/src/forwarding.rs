@@ -8,7 +8,8 @@ use netdev::netlink::nftables::{Attributes, Expression, Nftables};
 /// The sysctls of the calling thread's network namespace.
 const SYSCTL_ROOT: &str = "/proc/sys/net";
 
-/// The values that sysctls had before heddle changed them, keyed by their path relative to [`SYSCTL_ROOT`].
+/// The values that sysctls had before heddle changed them, keyed by their path relative to
+/// [`SYSCTL_ROOT`].
 pub(crate) type SavedSysctls = BTreeMap<String, String>;
 
 /// The sysctl that enables forwarding of an IP version.
@@ -39,7 +40,8 @@ pub(crate) fn save_sysctls(is_v4: bool) -> io::Result<SavedSysctls> {
     Ok(saved_sysctls)
 }
 
-/// Enables forwarding. For IPv6 it first sets `accept_ra` to 2, or the host would ignore router advertisements and lose its routes.
+/// Enables forwarding. For IPv6 it first sets `accept_ra` to 2, or the host would ignore router
+/// advertisements and lose its routes.
 pub(crate) fn enable(is_v4: bool, previous: &SavedSysctls) -> io::Result<()> {
     for path in previous.keys().filter(|path| !is_v4 && path.ends_with("/accept_ra")) {
         set_sysctl(path, "2")?;
@@ -55,8 +57,8 @@ pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()
     saved_values.map(|(path, value)| set_sysctl(&path, &value)).fold(Ok(()), Result::and)
 }
 
-/// Enables `route_localnet`, so that local programs reach published ports at 127.0.0.1. This is safe because workers never send packets for
-/// 127.0.0.0/8 to the device.
+/// Enables `route_localnet`, so that local programs reach published ports at 127.0.0.1. This is
+/// safe because workers never send packets for 127.0.0.0/8 to the device.
 pub(crate) fn enable_route_localnet(device: &str) -> io::Result<()> {
     set_sysctl(&format!("ipv4/conf/{device}/route_localnet"), "1")
 }
@@ -105,7 +107,8 @@ fn set_sysctl(path: &str, to: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a sysctl and returns its previous value. `None` if it is unchanged, or if its device is gone.
+/// Writes a sysctl and returns its previous value. `None` if it is unchanged, or if its device is
+/// gone.
 fn swap_sysctl(path: &str, to: &str) -> io::Result<Option<String>> {
     match read_sysctl(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -1,7 +1,7 @@
 //! The host's own network stack: routes, NAT, IP forwarding and firewalls.
 //!
-//! The switch describes what it needs as a [`HostSetup`]. A [`Host`] applies that to the kernel, and
-//! restores it when other programs change it. Everything is left in place when heddle exits.
+//! The switch describes what it needs as a [`HostSetup`]. A [`Host`] applies that to the kernel,
+//! and restores it when other programs change it. Everything is left in place when heddle exits.
 //!
 //! | module | contents |
 //! |---|---|
@@ -15,7 +15,8 @@
 //! | `record` | the state that is kept across restarts |
 //! | `host` | applies and maintains all of these |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod cleanup;

@@ -25,8 +25,8 @@ pub(crate) fn restore_link(netlink: &mut Netlink, setup: &HostSetup) -> Result<O
     Ok(Some(link.index))
 }
 
-/// Applies the addresses and routes of one IP version. `applied_routes` holds those of the last successful call, which saves a dump of
-/// the main table.
+/// Applies the addresses and routes of one IP version. `applied_routes` holds those of the last
+/// successful call, which saves a dump of the main table.
 pub(crate) fn configure_ip(
     netlink: &mut Netlink,
     index: u32,
@@ -61,9 +61,11 @@ pub(crate) fn configure_ip(
         *applied_routes = Some(BTreeSet::new());
         return Ok(());
     };
-    // A permanent neighbour entry keeps offloaded flows working while heddle is down and cannot answer ARP.
+    // A permanent neighbour entry keeps offloaded flows working while heddle is down and cannot
+    // answer ARP.
     netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
-    // Old routes are added too: another program may have removed one, and the kernel deletes a route with its source address.
+    // Old routes are added too: another program may have removed one, and the kernel deletes a
+    // route with its source address.
     let results = routes.iter().map(|(to, source)| {
         match netlink.add_route_from(*to, (transit.heddle, index), *source) {
             Err(error) if old_routes.contains(to) && is_duplicate(&error) => Ok(()),

@@ -8,7 +8,8 @@ use ipnet::IpNet;
 
 use crate::{HostSetup, Publication};
 
-/// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a port.
+/// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a
+/// port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetworkDevice {
@@ -18,10 +19,11 @@ pub struct NetworkDevice {
     pub mac: MacAddr,
     /// The gateway's address in each subnet that the host has a route to.
     pub addresses: Vec<IpNet>,
-    /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared link, or has no route.
+    /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the
+    /// shared link, or has no route.
     pub is_on_link: bool,
-    /// Set if the host routes only marked packets to the device's IPv4 subnets. The device then has this address of the host instead of
-    /// the IPv4 `addresses`, which external hosts may have too.
+    /// Set if the host routes only marked packets to the device's IPv4 subnets. The device then has
+    /// this address of the host instead of the IPv4 `addresses`, which external hosts may have too.
     pub policy_routed: Option<IpAddr>,
     /// Whether the device is a Linux bridge.
     pub is_bridge: bool,
@@ -29,7 +31,8 @@ pub struct NetworkDevice {
     pub is_internal: bool,
     /// Whether traffic between its endpoints is blocked.
     pub is_isolated: bool,
-    /// Whether its endpoints keep their addresses as clients of its published ports, because access rules identify them by those.
+    /// Whether its endpoints keep their addresses as clients of its published ports, because access
+    /// rules identify them by those.
     pub identifies_clients: bool,
     /// The gateway modes and SNAT addresses.
     pub routing: Routing,
@@ -39,14 +42,16 @@ pub struct NetworkDevice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Forward {
-    /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared link.
+    /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared
+    /// link.
     pub publication: Publication,
     /// The DNAT target of the range's first port, for each IP version that uses DNAT.
     pub sockets: Vec<SocketAddr>,
-    /// For each IP version without DNAT: the address and port that external hosts reach directly, by routing.
+    /// For each IP version without DNAT: the address and port that external hosts reach directly,
+    /// by routing.
     pub routed: Vec<SocketAddr>,
-    /// Further DNAT targets in other networks, for some of the clients. A client goes to the first whose limit is above the low byte of
-    /// its source port, or else to `sockets`.
+    /// Further DNAT targets in other networks, for some of the clients. A client goes to the first
+    /// whose limit is above the low byte of its source port, or else to `sockets`.
     pub alternatives: Vec<(u8, SocketAddr)>,
 }
 
@@ -90,7 +95,8 @@ impl NetworkDevice {
 }
 
 impl HostSetup {
-    /// The per-network devices through which the host reaches endpoints directly, rather than through the shared link.
+    /// The per-network devices through which the host reaches endpoints directly, rather than
+    /// through the shared link.
     pub(crate) fn on_link(&self) -> impl Iterator<Item = &NetworkDevice> {
         self.devices.iter().filter(|device| device.is_on_link)
     }
@@ -119,14 +125,16 @@ impl HostSetup {
 }
 
 impl Forward {
-    /// Creates a mapping that DNATs the published ports to their placeholder addresses, which are routed to the shared link.
+    /// Creates a mapping that DNATs the published ports to their placeholder addresses, which are
+    /// routed to the shared link.
     pub fn to_placeholders(publication: Publication) -> Self {
         let port = *publication.ports.start();
         let sockets = publication.targets.iter().map(|to| SocketAddr::new(*to, port)).collect();
         Self { publication, sockets, routed: Vec::new(), alternatives: Vec::new() }
     }
 
-    /// The DNAT targets whose IP version matches an address at which the ports are published, since NAT cannot change the IP version.
+    /// The DNAT targets whose IP version matches an address at which the ports are published, since
+    /// NAT cannot change the IP version.
     pub(crate) fn dnat_sockets(&self) -> impl Iterator<Item = SocketAddr> {
         let address = self.publication.address;
         let sockets = self.sockets.iter().copied();

@@ -1,5 +1,6 @@
-//! The host state that heddle needs after a restart: `host.json` in the state directory. It is valid only for the boot and network
-//! namespace in which it was written; otherwise all fields but those of [`SharedLink`] are ignored.
+//! The host state that heddle needs after a restart: `host.json` in the state directory. It is
+//! valid only for the boot and network namespace in which it was written; otherwise all fields but
+//! those of [`SharedLink`] are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +19,8 @@ const FILE_NAME: &str = "host.json";
 pub(crate) struct Record {
     /// The boot ID and the network namespace.
     scope: String,
-    /// The device name from which the nftables table that restricts forwarding takes its name, if that table is installed.
+    /// The device name from which the nftables table that restricts forwarding takes its name, if
+    /// that table is installed.
     pub guarded: Option<String>,
     /// The previous values of the sysctls that heddle changed.
     pub previous: SavedSysctls,

@@ -29,9 +29,11 @@ pub struct Setup {
     pub bridged: Vec<BridgedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
-    /// The long published port ranges for which the proxy listens only on the first port. nftables redirects the other ports to it.
+    /// The long published port ranges for which the proxy listens only on the first port. nftables
+    /// redirects the other ports to it.
     pub redirected: Vec<Publication>,
-    /// Sockets of local programs at published ports, with their protocols. Their traffic is not translated.
+    /// Sockets of local programs at published ports, with their protocols. Their traffic is not
+    /// translated.
     pub exempt: Vec<(u8, SocketAddr)>,
     /// Ports that an XDP program takes before the kernel sees them, with their protocols.
     /// Masquerading must not use them.

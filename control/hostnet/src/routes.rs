@@ -1,5 +1,6 @@
-//! Chooses the subnets that the host gets a route to. A route must be unambiguous and must not break the host's own connectivity. Existing
-//! wider, narrower or policy routes do not count as conflicts, because the longest prefix decides.
+//! Chooses the subnets that the host gets a route to. A route must be unambiguous and must not
+//! break the host's own connectivity. Existing wider, narrower or policy routes do not count as
+//! conflicts, because the longest prefix decides.
 
 mod main_table;
 
@@ -35,7 +36,8 @@ pub enum Conflict {
     Peer(IpAddr),
 }
 
-/// The result of route selection: the subnets that get a route, and the conflicts of those that do not.
+/// The result of route selection: the subnets that get a route, and the conflicts of those that do
+/// not.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Choice {
     /// The subnets with a route, and their networks' names.
@@ -49,8 +51,8 @@ pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
     foreign_prefixes(|name| name == device, None)
 }
 
-/// Like [`foreign`], but skips the devices that `is_own` accepts. With `candidates`, only routes to a candidate's
-/// prefix are returned.
+/// Like [`foreign`], but skips the devices that `is_own` accepts. With `candidates`, only routes to
+/// a candidate's prefix are returned.
 pub fn foreign_prefixes(
     is_own: impl Fn(&str) -> bool,
     candidates: Option<&[Candidate]>,
@@ -58,8 +60,8 @@ pub fn foreign_prefixes(
     MainTable::default().foreign_prefixes(is_own, candidates)
 }
 
-/// Chooses which `candidates` get a route. If two overlap, one that is in `previous` wins, so that its connections continue; otherwise the
-/// earlier candidate wins.
+/// Chooses which `candidates` get a route. If two overlap, one that is in `previous` wins, so that
+/// its connections continue; otherwise the earlier candidate wins.
 pub fn choose(
     candidates: &[Candidate],
     previous: &BTreeMap<IpNet, String>,
@@ -74,7 +76,8 @@ pub fn choose(
         let foreign_route = foreign.iter().find(|route| overlaps(**route, prefix));
         let find_peer = || peers.iter().find(|peer| prefix.contains(*peer));
         let find_network = || {
-            // Routed subnets are disjoint, so only the candidate's predecessor and successor in sort order can overlap it.
+            // Routed subnets are disjoint, so only the candidate's predecessor and successor in
+            // sort order can overlap it.
             let adjacent_routes =
                 [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
             adjacent_routes.into_iter().flatten().find(|(other, _)| overlaps(**other, prefix))

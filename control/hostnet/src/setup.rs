@@ -1,4 +1,5 @@
-//! The desired configuration of the host's kernel. The *shared link* is the TAP that all networks have in common.
+//! The desired configuration of the host's kernel. The *shared link* is the TAP that all networks
+//! have in common.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -26,9 +27,11 @@ pub struct HostSetup {
     pub subnets: Vec<RoutedSubnet>,
     /// The routed subnets that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
-    /// The long published port ranges for which the proxy listens only on the first port. nftables redirects the other ports to it.
+    /// The long published port ranges for which the proxy listens only on the first port. nftables
+    /// redirects the other ports to it.
     pub redirected: Vec<Publication>,
-    /// Sockets of local programs at published ports, with their protocols. Their traffic is not translated.
+    /// Sockets of local programs at published ports, with their protocols. Their traffic is not
+    /// translated.
     pub exempt: Vec<(u8, SocketAddr)>,
     /// Ports that an XDP program takes before the kernel sees them, with their protocols.
     /// Masquerading must not use them.
@@ -54,7 +57,8 @@ pub struct Transit {
     pub host: IpNet,
     /// heddle's address: the next hop, and the source of packets after heddle's own SNAT.
     pub heddle: IpAddr,
-    /// The source address that backends see for a client on this host whose own address is not routable, such as 127.0.0.1.
+    /// The source address that backends see for a client on this host whose own address is not
+    /// routable, such as 127.0.0.1.
     pub client: IpAddr,
     /// Whether endpoints reach external hosts.
     pub has_egress: bool,
@@ -71,7 +75,8 @@ pub struct RoutedSubnet {
     pub is_internal: bool,
 }
 
-/// A subnet with a Linux bridge. The host routes the subnet to the bridge, and only the endpoints' addresses to heddle.
+/// A subnet with a Linux bridge. The host routes the subnet to the bridge, and only the endpoints'
+/// addresses to heddle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgedSubnet {
     /// The subnet.
@@ -89,9 +94,11 @@ pub struct Publication {
     pub protocol: u8,
     /// The ports.
     pub ports: RangeInclusive<u16>,
-    /// The host address at which the ports are published. A wildcard means all addresses of its IP version; `None` means both versions.
+    /// The host address at which the ports are published. A wildcard means all addresses of its IP
+    /// version; `None` means both versions.
     pub address: Option<IpAddr>,
-    /// The placeholder DNAT address, which is routed to heddle, for each IP version that the backends have.
+    /// The placeholder DNAT address, which is routed to heddle, for each IP version that the
+    /// backends have.
     pub targets: Vec<IpAddr>,
 }
 
@@ -140,7 +147,8 @@ impl HostSetup {
             .find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_dnat_exempt(protocol, to))
     }
 
-    /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT cannot serve it.
+    /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT
+    /// cannot serve it.
     pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
         let range = self.redirected.iter().find(|range| range.contains(protocol, to))?;
         let proxy_port = *range.ports.start();
@@ -177,7 +185,8 @@ impl Publication {
             && self.address.is_none_or(|ip| is_wildcard(ip) || bind_covers(at.ip(), ip))
     }
 
-    /// The DNAT addresses in the IP versions for which the ports are published. NAT cannot change a packet's IP version.
+    /// The DNAT addresses in the IP versions for which the ports are published. NAT cannot change a
+    /// packet's IP version.
     pub(crate) fn dnat_targets(&self) -> impl Iterator<Item = IpAddr> {
         let serves_family =
             |target: &IpAddr| self.address.is_none_or(|ip| ip.is_ipv4() == target.is_ipv4());
@@ -185,7 +194,8 @@ impl Publication {
     }
 }
 
-/// Whether a socket that is bound to `bound` can receive packets for `destination`. A socket at `::` may be dual-stack.
+/// Whether a socket that is bound to `bound` can receive packets for `destination`. A socket at
+/// `::` may be dual-stack.
 fn bind_covers(bound: IpAddr, destination: IpAddr) -> bool {
     bound == destination || bound.is_unspecified() && (bound.is_ipv6() || destination.is_ipv4())
 }

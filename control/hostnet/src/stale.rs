@@ -14,7 +14,8 @@ use netdev::netlink::route::NoRoute;
 
 use crate::{Forward, HostSetup};
 
-/// The configuration changes since the last conntrack clean-up, which determine the entries that are stale.
+/// The configuration changes since the last conntrack clean-up, which determine the entries that
+/// are stale.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
     /// The NAT rules were replaced.
@@ -25,7 +26,8 @@ pub(crate) struct Changes {
     pub old_forwards: Vec<Forward>,
     /// The proxy ports to which the previous rules redirected clients.
     pub proxy_ports: BTreeSet<u16>,
-    /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the old connections.
+    /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the
+    /// old connections.
     pub released_ips: BTreeSet<IpAddr>,
     /// Subnets whose route was removed, and may be given to another network.
     pub removed_subnets: Vec<IpNet>,
@@ -136,8 +138,9 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             && (self.is_local)(destination.ip())
     }
 
-    /// Whether an entry was DNATed by heddle to an outdated target. A connection keeps its target while its port is published, but a UDP
-    /// flow must move when the port passes to another container.
+    /// Whether an entry was DNATed by heddle to an outdated target. A connection keeps its target
+    /// while its port is published, but a UDP flow must move when the port passes to another
+    /// container.
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let destination = entry.original[1];
         let responder = entry.reply[0];
@@ -172,7 +175,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         preceding.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
-    /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply for the first packet of a flow.
+    /// Whether external hosts reach `address` without NAT. Conntrack may then have mistaken a reply
+    /// for the first packet of a flow.
     fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
         let device = self.setup.device_of(address);
         device.is_some_and(|device| {
@@ -182,7 +186,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 }
 
-/// Returns a predicate for the host's own addresses. It looks up their routes, and caches the result.
+/// Returns a predicate for the host's own addresses. It looks up their routes, and caches the
+/// result.
 pub(crate) fn local_address_test() -> impl FnMut(IpAddr) -> bool {
     let mut cache = HashMap::new();
     move |address| *cache.entry(address).or_insert_with(|| is_local(address))

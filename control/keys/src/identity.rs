@@ -101,8 +101,8 @@ pub fn fingerprint(certificate: &[u8]) -> Fingerprint {
     Fingerprint(bytes)
 }
 
-/// Generates a certificate and its key. Subject and validity are informational: peers check only the
-/// fingerprint.
+/// Generates a certificate and its key. Subject and validity are informational: peers check only
+/// the fingerprint.
 fn generate_pem() -> Result<Zeroizing<String>, rcgen::Error> {
     let key = Zeroizing::new(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
     let mut params = CertificateParams::default();

@@ -19,7 +19,8 @@ use peer_state::PeerState;
 
 /// The timeout of a key exchange, from its first packet.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The spacing of handshakes when many peers are added at once. Each handshake costs about a millisecond of CPU time.
+/// The spacing of handshakes when many peers are added at once. Each handshake costs about a
+/// millisecond of CPU time.
 const HANDSHAKE_SPACING: Duration = Duration::from_millis(2);
 
 #[derive(
@@ -56,7 +57,8 @@ pub(crate) enum Action {
     Send(ConnectionId, Message),
     /// Flush and close a connection, and ignore further messages on it.
     Close(ConnectionId),
-    /// Pass SA commands to the data plane. If `conn` is set, report [`Event::Applied`] for it once they are in effect.
+    /// Pass SA commands to the data plane. If `conn` is set, report [`Event::Applied`] for it once
+    /// they are in effect.
     Apply {
         peer: PeerId,
         commands: Vec<Command>,
@@ -87,14 +89,16 @@ pub(crate) struct Keyring {
     peers: BTreeMap<PeerId, PeerState>,
     by_fingerprint: HashMap<Fingerprint, PeerId>,
     timers: BTreeSet<(Duration, PeerId)>,
-    /// The earliest time at which the first key exchange with another new peer may start, which paces the handshakes.
+    /// The earliest time at which the first key exchange with another new peer may start, which
+    /// paces the handshakes.
     next_handshake_time: Duration,
     /// State from the previous process, for peers that have not been configured yet.
     saved_peers: HashMap<Fingerprint, peer_state::Saved>,
     cx: Context,
 }
 
-/// The part of the keyring's state that is shared by all peers, and passed to each peer's state machine.
+/// The part of the keyring's state that is shared by all peers, and passed to each peer's state
+/// machine.
 struct Context {
     /// The time at which the event being handled occurred.
     now: Duration,
@@ -131,14 +135,15 @@ impl Keyring {
         Self { peers, by_fingerprint, timers, next_handshake_time: Duration::ZERO, saved_peers, cx }
     }
 
-    /// Restores the state from before a hot restart. A peer's SAs are adopted when that peer is configured.
+    /// Restores the state from before a hot restart. A peer's SAs are adopted when that peer is
+    /// configured.
     pub(crate) fn restore(&mut self, saved: Saved) {
         self.cx.last_conn_id = saved.last.0;
         self.saved_peers = saved.peers.into_iter().collect();
     }
 
-    /// Aborts running exchanges and returns the state for a hot restart. The caller must execute the
-    /// remaining actions.
+    /// Aborts running exchanges and returns the state for a hot restart. The caller must execute
+    /// the remaining actions.
     pub(crate) fn save(&mut self, now: Duration) -> Saved {
         let mut peers = Vec::new();
         for id in self.matching_peers(|_| true) {
@@ -199,7 +204,8 @@ impl Keyring {
         self.update_peer(usage.peer, now, |state, cx| state.report_usage(usage, cx));
     }
 
-    /// Reschedules the key exchange with every peer whose last one failed, without waiting for the backoff.
+    /// Reschedules the key exchange with every peer whose last one failed, without waiting for the
+    /// backoff.
     pub(crate) fn retry_failed_peers(&mut self, now: Duration) {
         for id in self.matching_peers(PeerState::has_failed) {
             self.reschedule(id, true, now);
@@ -207,7 +213,8 @@ impl Keyring {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
-        // Each peer's timer fires at most once per call. A timer that is rearmed for `now` fires in the next call.
+        // Each peer's timer fires at most once per call. A timer that is rearmed for `now` fires in
+        // the next call.
         let due_timers = self.timers.iter().take_while(|(due, _)| *due <= now);
         let due_peers: Vec<PeerId> = due_timers.map(|(_, peer)| *peer).collect();
         for peer in due_peers {

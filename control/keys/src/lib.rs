@@ -44,7 +44,8 @@
 //! | `keyring` | the state machine; a property test runs two over a lossy network, with restarts |
 //! | `thread` | sockets and timers |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -82,7 +83,8 @@ pub struct KeyingSpec {
     pub port: u16,
     /// Addresses of all peers: connections from others are refused without a handshake.
     pub hosts: Vec<IpAddr>,
-    /// The peers that share an encrypted network with this host. SAs with any other are removed. Exchanges with new peers begin in this order.
+    /// The peers that share an encrypted network with this host. SAs with any other are removed.
+    /// Exchanges with new peers begin in this order.
     pub peers: Vec<Peer>,
     /// The cipher, the encapsulation and the rekeying limits.
     pub policy: KeyPolicy,
@@ -238,7 +240,8 @@ pub enum KeyExchangeError {
     /// This host has no address on the underlay.
     #[error("this host has no underlay address")]
     Offline,
-    /// No new SAs can be installed, because too many generations of old inbound SAs are still in their grace period.
+    /// No new SAs can be installed, because too many generations of old inbound SAs are still in
+    /// their grace period.
     #[error("too many rekeys in a short time")]
     Crowded,
 }

@@ -6,9 +6,11 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// The maximum total size of the messages read from one connection. Each message is one line with at most 255 SPIs.
+/// The maximum total size of the messages read from one connection. Each message is one line with
+/// at most 255 SPIs.
 pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
-/// The longest SA lifetime that a host may announce. The peer keeps its inbound SAs for the announced time.
+/// The longest SA lifetime that a host may announce. The peer keeps its inbound SAs for the
+/// announced time.
 const MAX_SA_LIFETIME: Duration = Duration::from_secs(366 * 86_400);
 
 /// The messages, in protocol order. `sending` is the SPI of the outbound SA that the sender's first
@@ -38,8 +40,8 @@ pub(crate) struct SaParameters {
     workers: u8,
     /// The longest time that the host uses the SAs.
     lifetime_ms: u64,
-    /// Whether the host requests UDP encapsulation in both directions, because it accepts or receives
-    /// no plain ESP.
+    /// Whether the host requests UDP encapsulation in both directions, because it accepts or
+    /// receives no plain ESP.
     pub(crate) udp_encap: bool,
 }
 

@@ -127,7 +127,8 @@ mod tests {
         assert_eq!(seen_keys.len(), 2 * 2 * 2 * 3 * 3);
     }
 
-    /// The values are from Python's `hmac`. If they change, hosts of two versions derive different keys.
+    /// The values are from Python's `hmac`. If they change, hosts of two versions derive different
+    /// keys.
     #[test]
     fn derived_key_matches_the_test_vector_and_is_never_printed() {
         let secret = Secret(Zeroizing::new([7; 32]));

@@ -26,7 +26,8 @@ pub(crate) struct SaTable {
 }
 
 impl SaTable {
-    /// Applies an SA command. Panics if an outbound key is already in `used`, because reusing it would repeat nonces.
+    /// Applies an SA command. Panics if an outbound key is already in `used`, because reusing it
+    /// would repeat nonces.
     pub(crate) fn apply(&mut self, command: &Command, used: &mut HashSet<Key>) {
         match command {
             Command::InstallInbound(sa) => {
@@ -46,7 +47,8 @@ impl SaTable {
         }
     }
 
-    /// Whether every worker of both hosts has an outbound SA, and its peer has the matching inbound SA.
+    /// Whether every worker of both hosts has an outbound SA, and its peer has the matching inbound
+    /// SA.
     pub(crate) fn are_matching(tables: [&Self; 2]) -> bool {
         (0..2).all(|host| {
             let (outbound, inbound) = (&tables[host].outbound, &tables[1 - host].inbound);

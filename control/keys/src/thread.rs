@@ -40,7 +40,8 @@ const MAX_HANDSHAKES_PER_ADDRESS: usize = 4;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `bind` or `accept`. It is also the timeout of queries to the thread.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest sleep. Tokio's clock stops during a system suspend, so the boot-time clock is checked at least this often.
+/// The longest sleep. Tokio's clock stops during a system suspend, so the boot-time clock is
+/// checked at least this often.
 const MAX_SLEEP: Duration = Duration::from_secs(10);
 
 /// Why the key exchange thread cannot start.
@@ -54,7 +55,8 @@ pub enum StartError {
     System(#[from] io::Error),
 }
 
-/// The control thread's handle of the key exchange thread. Dropping it ends the thread and keeps the SAs.
+/// The control thread's handle of the key exchange thread. Dropping it ends the thread and keeps
+/// the SAs.
 #[derive(Debug)]
 pub struct Thread(ServiceThread<Request>);
 
@@ -85,10 +87,10 @@ type HandshakeResult = Result<(TlsStream<TcpStream>, Event), KeyExchangeError>;
 
 impl Thread {
     /// Starts the thread in the caller's network namespace. It is idle until it gets a
-    /// [spec](Thread::follow), and sends data plane commands on the returned channel. `workers` is this
-    /// host's number of workers, from 1 to 255. `saved` is the result of a previous thread's
-    /// [`save`](Thread::save).
-    /// A port that is in use is not an error: the thread logs a warning and retries.
+    /// [spec](Thread::follow), and sends data plane commands on the returned channel. `workers` is
+    /// this host's number of workers, from 1 to 255. `saved` is the result of a previous thread's
+    /// [`save`](Thread::save). A port that is in use is not an error: the thread logs a warning and
+    /// retries.
     pub fn start(
         identity: &Identity,
         workers: u8,
@@ -130,26 +132,30 @@ impl Thread {
         self.0.ask(Request::ReportUsage(usage));
     }
 
-    /// Lets exchanges go on without waiting for [`Batch::published`]. Peers then send with SAs that are not installed yet, so the data
-    /// plane must leave their packets queued until it has applied every batch that precedes [`Thread::require_confirmations`].
+    /// Lets exchanges go on without waiting for [`Batch::published`]. Peers then send with SAs that
+    /// are not installed yet, so the data plane must leave their packets queued until it has
+    /// applied every batch that precedes [`Thread::require_confirmations`].
     pub fn skip_confirmations(&self) {
         self.0.ask(Request::SkipConfirmations);
     }
 
-    /// Ends [`Thread::skip_confirmations`]. On return, all batches that need no confirmation are in the channel.
+    /// Ends [`Thread::skip_confirmations`]. On return, all batches that need no confirmation are in
+    /// the channel.
     pub fn require_confirmations(&self) {
         // An error means that the thread has exited, and sends no more batches.
         let _ = self.query(Request::RequireConfirmations).recv();
     }
 
-    /// Stops the thread and returns its state, for a new thread or a hot restart. All its SA commands have been sent by then.
+    /// Stops the thread and returns its state, for a new thread or a hot restart. All its SA
+    /// commands have been sent by then.
     pub fn save(&mut self) -> Saved {
         let saved = self.query(Request::Save).recv().unwrap_or_default();
         self.0.end();
         saved
     }
 
-    /// The status of each peer. It has no secrets, and is empty if the thread does not answer in time.
+    /// The status of each peer. It has no secrets, and is empty if the thread does not answer in
+    /// time.
     pub fn status(&self) -> Vec<Status> {
         self.query(Request::Status).recv_timeout(RETRY_INTERVAL).unwrap_or_default()
     }
@@ -168,7 +174,8 @@ impl Batch {
         Self { peer, commands, ack_to: None }
     }
 
-    /// Confirms that all data plane workers have applied this batch. The key exchange continues only after this call.
+    /// Confirms that all data plane workers have applied this batch. The key exchange continues
+    /// only after this call.
     pub fn published(self) {
         if let Some((conn, events)) = self.ack_to {
             let _ = events.send((conn, Event::Applied));
@@ -265,12 +272,14 @@ impl KeyExchangeIo {
         match action {
             Action::Connect(conn, peer) => self.connect(conn, peer),
             Action::Send(conn, message) => {
-                // A send error is ignored: if the connection has just closed, the keyring gets a `Closed` event next.
+                // A send error is ignored: if the connection has just closed, the keyring gets a
+                // `Closed` event next.
                 let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
             Action::Apply { peer, commands, conn } => self.send_batch(peer, commands, conn),
-            // A refusal is expected if the peer has no endpoint in the network, or has not learned of this host yet.
+            // A refusal is expected if the peer has no endpoint in the network, or has not learned
+            // of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
                 tracing::info!(%address, %failure, "peer refused the key exchange");
             }
@@ -302,15 +311,16 @@ impl KeyExchangeIo {
         let _ = self.batch_sender.send(Batch { peer, commands, ack_to });
     }
 
-    /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing exchanges.
+    /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing
+    /// exchanges.
     fn listen(&mut self) {
         let Some(address) = self.address.filter(|_| self.listener.is_none()) else { return };
         let address = SocketAddr::new(address, self.port);
         match bind_listener(address) {
             Ok(listener) => {
                 self.listener = Some(listener);
-                // Binding failed earlier, probably because the local address was missing. Outgoing exchanges failed too, so they are
-                // retried.
+                // Binding failed earlier, probably because the local address was missing. Outgoing
+                // exchanges failed too, so they are retried.
                 if std::mem::take(&mut self.is_bind_error_logged) {
                     self.keyring.retry_failed_peers(now());
                 }
@@ -341,12 +351,13 @@ impl KeyExchangeIo {
     fn accept_handshake(&mut self, stream: TcpStream, from: IpAddr) {
         if !self.known_addresses.contains(&from) {
             tracing::debug!(%from, "key exchange connection refused: not a peer's address");
-            // The write cannot block, because the socket is non-blocking and its send buffer is empty. An error is ignored.
+            // The write cannot block, because the socket is non-blocking and its send buffer is
+            // empty. An error is ignored.
             let _ = stream.into_std().and_then(|mut stream| stream.write(&tls::REFUSAL_ALERT));
             return;
         }
-        // At the limit, the oldest handshake is closed instead of the new one, so that other clients at a peer's address cannot block the
-        // peer.
+        // At the limit, the oldest handshake is closed instead of the new one, so that other
+        // clients at a peer's address cannot block the peer.
         let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
         let count = pending.clone().count();
         let oldest = pending.map(|(conn, _)| *conn).next();
@@ -368,7 +379,8 @@ impl KeyExchangeIo {
         });
     }
 
-    /// Establishes a connection, then relays messages in both directions until its outbox is dropped.
+    /// Establishes a connection, then relays messages in both directions until its outbox is
+    /// dropped.
     fn spawn_connection(
         &mut self,
         conn: ConnectionId,
@@ -381,8 +393,8 @@ impl KeyExchangeIo {
             let send_event = |event| _ = events.send((conn, event));
             let established = tokio::select! {
                 established = handshake => established,
-                // Nothing is sent on this channel before the handshake completes, so `recv` returns here only if the connection was
-                // cancelled.
+                // Nothing is sent on this channel before the handshake completes, so `recv` returns
+                // here only if the connection was cancelled.
                 _ = messages.recv() => return,
             };
             if let Err(failure) = relay_messages(established, messages, send_event).await {
@@ -404,7 +416,8 @@ async fn relay_messages(
     loop {
         tokio::select! {
             message = messages.recv() => match message {
-                // After a write error, the next read reports the cause, which may be the peer's alert.
+                // After a write error, the next read reports the cause, which may be the peer's
+                // alert.
                 Some(message) => _ = writer.write_all(&message.encode()).await,
                 None => {
                     // The peer may be gone, so a failed shutdown is ignored.
@@ -426,7 +439,8 @@ async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                // With Nagle's algorithm, a message could wait for a delayed ACK. Failing to disable it costs only that time.
+                // With Nagle's algorithm, a message could wait for a delayed ACK. Failing to
+                // disable it costs only that time.
                 let _ = stream.set_nodelay(true);
                 return (stream, from.ip());
             }

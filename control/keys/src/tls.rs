@@ -25,8 +25,8 @@ const ALPN_PROTOCOL: &[u8] = b"heddle-keys/1";
 /// The exporter label (RFC 8446, 7.5; RFC 5705, 4).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-heddle-esp";
 
-/// A plaintext TLS record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It is sent to unknown addresses, so that a new
-/// host can tell a refusal from a network fault.
+/// A plaintext TLS record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It is
+/// sent to unknown addresses, so that a new host can tell a refusal from a network fault.
 pub(crate) const REFUSAL_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 46];
 
 #[derive(Debug, Default)]
@@ -35,7 +35,8 @@ struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
 pub(crate) struct Tls {
     endpoint: TlsEndpoint,
     pinned: Arc<PinnedFingerprints>,
-    /// The server configuration, which accepts only clients whose certificates are [pinned](Self::pin_fingerprints).
+    /// The server configuration, which accepts only clients whose certificates are
+    /// [pinned](Self::pin_fingerprints).
     pub(crate) server: Arc<ServerConfig>,
 }
 

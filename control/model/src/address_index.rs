@@ -12,11 +12,13 @@ use ipnet::IpNet;
 
 use super::{Endpoint, MacKey, Model, Remote};
 
-/// Finds the MAC address of a local or remote endpoint by IP address or alias, or of a remote endpoint by name.
+/// Finds the MAC address of a local or remote endpoint by IP address or alias, or of a remote
+/// endpoint by name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     macs_by_ip: Map<(SegmentId, IpAddr), MacAddr>,
-    /// The set of (segment, hash of a name or alias, MAC address). The MAC address is in the key because names are not unique.
+    /// The set of (segment, hash of a name or alias, MAC address). The MAC address is in the key
+    /// because names are not unique.
     name_index: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
@@ -68,7 +70,8 @@ impl AddressIndex {
         }
     }
 
-    /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller must compare the names.
+    /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller
+    /// must compare the names.
     fn hash_matches(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
         let start = hashed_key(segment, name, MacAddr::default());
         let keys = self.name_index.from(&start).map(|(key, ())| *key);
@@ -114,8 +117,8 @@ impl Model {
         }
     }
 
-    /// Resolves a backend to its socket address and endpoint, for the service's `port` and one IP version. `None` if the backend does not
-    /// exist or has no address of that version.
+    /// Resolves a backend to its socket address and endpoint, for the service's `port` and one IP
+    /// version. `None` if the backend does not exist or has no address of that version.
     pub fn backend(
         &self,
         segment: SegmentId,
@@ -140,8 +143,8 @@ impl Model {
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 
-    /// The names of the local and remote endpoints that have the alias or selector `target`, each with its index in the endpoint's
-    /// aliases, which are followed by its selectors.
+    /// The names of the local and remote endpoints that have the alias or selector `target`, each
+    /// with its index in the endpoint's aliases, which are followed by its selectors.
     pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
         let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
         let with_alias_index = |key: MacKey| {

@@ -51,7 +51,8 @@ impl Model {
         })
     }
 
-    /// The condition under which a peer's backends get no new connections; `None` if they are used normally.
+    /// The condition under which a peer's backends get no new connections; `None` if they are used
+    /// normally.
     pub fn peer_avoidance(&self, peer: &str) -> Option<Avoidance> {
         self.avoided_peers.get(peer).copied()
     }
@@ -77,7 +78,8 @@ impl Model {
 }
 
 impl Inventory {
-    /// Plans a change of the peers whose backends get no new connections; `None` if they are unchanged.
+    /// Plans a change of the peers whose backends get no new connections; `None` if they are
+    /// unchanged.
     pub fn avoid_peers(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
         if *self.model.avoided_peers == peers {
             return None;

@@ -112,8 +112,9 @@ impl Desired {
         Self::of_file(&config.clone().into(), stored, &GuestStates::default(), None)
     }
 
-    /// Like [`Desired::new`], with all keys of the file, and with guests where they were last observed. With the validator of the
-    /// `current` model, it [keeps the remotes](Desired::keeping_remotes).
+    /// Like [`Desired::new`], with all keys of the file, and with guests where they were last
+    /// observed. With the validator of the `current` model, it [keeps the
+    /// remotes](Desired::keeping_remotes).
     pub fn of_file(
         file: &ConfigFile,
         stored: &[Stored],
@@ -130,8 +131,9 @@ impl Desired {
         Self::merge(desired, file, stored)
     }
 
-    /// Like [`Desired::new`], but keeps the remotes of the current model, which `current` has validated. Neither this nor a plan then visits
-    /// them. `stored` must have no remotes, and a plan is valid only if it does not [affect them](crate::Inventory::affects_remotes).
+    /// Like [`Desired::new`], but keeps the remotes of the current model, which `current` has
+    /// validated. Neither this nor a plan then visits them. `stored` must have no remotes, and a
+    /// plan is valid only if it does not [affect them](crate::Inventory::affects_remotes).
     pub fn keeping_remotes(
         current: &ObjectValidator,
         config: &Config,
@@ -188,8 +190,8 @@ impl Desired {
         (desired, skipped)
     }
 
-    /// Adds the TAP ports that connect the host's kernel to each network, and the shared egress link if the host is
-    /// attached to a network or a port is published.
+    /// Adds the TAP ports that connect the host's kernel to each network, and the shared egress
+    /// link if the host is attached to a network or a port is published.
     pub fn add_host_links(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
         let ports = self.networks().filter_map(|network| outside.host_port(network));
         for port in ports.collect::<Vec<_>>() {
@@ -267,8 +269,8 @@ impl Desired {
         }
     }
 
-    /// Applies the VNIs that the cluster has allocated to the overlays whose name and subnets match. An explicitly configured VNI takes
-    /// precedence, and is never given to another network.
+    /// Applies the VNIs that the cluster has allocated to the overlays whose name and subnets
+    /// match. An explicitly configured VNI takes precedence, and is never given to another network.
     pub fn assign_vnis(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.networks().filter_map(|network| network.overlay?.vni).collect();
@@ -300,7 +302,8 @@ impl Desired {
         self.services.iter().map(|(_, service)| &**service)
     }
 
-    /// Returns the validator, which holds all objects, so that later single-object changes can be validated incrementally.
+    /// Returns the validator, which holds all objects, so that later single-object changes can be
+    /// validated incrementally.
     pub fn into_validator(self) -> ObjectValidator {
         self.validator
     }

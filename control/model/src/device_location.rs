@@ -1,4 +1,5 @@
-//! The location of a device that heddle created. It is stored, so that leftover devices can be removed after a crash.
+//! The location of a device that heddle created. It is stored, so that leftover devices can be
+//! removed after a crash.
 
 use std::path::PathBuf;
 
@@ -9,6 +10,7 @@ pub struct DeviceLocation {
     pub netns: PathBuf,
     /// Its name in that namespace.
     pub name: String,
-    /// The device's interface alias (`ifalias`), which distinguishes it from another program's device of the same name.
+    /// The device's interface alias (`ifalias`), which distinguishes it from another program's
+    /// device of the same name.
     pub alias: String,
 }

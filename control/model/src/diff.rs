@@ -14,7 +14,8 @@ pub enum Change {
     EndpointRemoved(Arc<Endpoint>),
     /// A network is removed, and its segment ID is retired.
     NetworkRemoved(Arc<Network>),
-    /// No network uses a device as its parent any more, so its uplink is removed and the port ID is retired.
+    /// No network uses a device as its parent any more, so its uplink is removed and the port ID is
+    /// retired.
     UplinkRemoved(Arc<Uplink>),
     /// A network starts to use a device as its parent, so an uplink is added.
     UplinkAdded(Arc<Uplink>),
@@ -28,11 +29,14 @@ pub enum Change {
     EndpointAdded(Arc<Endpoint>),
     /// An endpoint changes, and keeps its port ID, device and segment.
     EndpointChanged { old: Arc<Endpoint>, new: Arc<Endpoint> },
-    /// The underlay is removed or moves to another device, and its port ID is retired. Peers that remain get no change of their own.
+    /// The underlay is removed or moves to another device, and its port ID is retired. Peers that
+    /// remain get no change of their own.
     UnderlayRemoved(Arc<Underlay>),
-    /// The underlay is added or has moved to a new device. Existing peers get no change of their own.
+    /// The underlay is added or has moved to a new device. Existing peers get no change of their
+    /// own.
     UnderlayAdded(Arc<Underlay>),
-    /// The underlay changes, and keeps its port ID and device. Objects that depend on its address or MTU may not be listed as changed.
+    /// The underlay changes, and keeps its port ID and device. Objects that depend on its address
+    /// or MTU may not be listed as changed.
     UnderlayChanged { old: Arc<Underlay>, new: Arc<Underlay> },
     /// A peer is removed, and its port ID is retired.
     PeerRemoved(Arc<Peer>),
@@ -44,8 +48,9 @@ pub enum Change {
     RemoteAdded(Arc<Remote>),
     /// A remote changes, and keeps its network and MAC address. It may have moved to another peer.
     RemoteChanged { old: Arc<Remote>, new: Arc<Remote> },
-    /// A remote endpoint is removed. This comes after all additions, so another endpoint may already have its MAC and IP addresses, and
-    /// that endpoint's table entries must be kept. The remote's network and peer may already be gone.
+    /// A remote endpoint is removed. This comes after all additions, so another endpoint may
+    /// already have its MAC and IP addresses, and that endpoint's table entries must be kept. The
+    /// remote's network and peer may already be gone.
     RemoteRemoved(Arc<Remote>),
     /// A service is added.
     ServiceAdded(Arc<Service>),
@@ -56,8 +61,9 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether this change is applied in the removal phase: first to the forwarding tables, then to the device, and before
-    /// all additions. A remote endpoint has no device, and is removed only after its replacement is added.
+    /// Whether this change is applied in the removal phase: first to the forwarding tables, then to
+    /// the device, and before all additions. A remote endpoint has no device, and is removed only
+    /// after its replacement is added.
     pub fn is_removal(&self) -> bool {
         matches!(
             self,
@@ -79,7 +85,8 @@ impl Change {
             )
     }
 
-    /// Whether this change concerns the TAP that connects the host's kernel to a network, which is added and removed with the network.
+    /// Whether this change concerns the TAP that connects the host's kernel to a network, which is
+    /// added and removed with the network.
     pub fn affects_host_port(&self) -> bool {
         match self {
             Self::EndpointAdded(endpoint)
@@ -158,7 +165,8 @@ impl Model {
     }
 }
 
-/// An addition if there is no `old` object, a change if `old` differs from `new`, and otherwise `None`.
+/// An addition if there is no `old` object, a change if `old` differs from `new`, and otherwise
+/// `None`.
 fn change_between<T: Eq>(
     old: Option<&Arc<T>>,
     new: &Arc<T>,

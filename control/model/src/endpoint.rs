@@ -10,9 +10,11 @@ use crate::overlay::MacKey;
 /// A local endpoint with its allocated port ID and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The port ID. It changes only if the endpoint's device or segment does, or if it moves to another trunk network.
+    /// The port ID. It changes only if the endpoint's device or segment does, or if it moves to
+    /// another trunk network.
     pub id: PortId,
-    /// How often the port ID has been reused, which distinguishes this endpoint from earlier owners of the ID.
+    /// How often the port ID has been reused, which distinguishes this endpoint from earlier owners
+    /// of the ID.
     pub generation: PortGeneration,
     /// The layer 2 segment of the endpoint's network; [`SegmentId::NONE`] in a trunk network.
     pub segment: SegmentId,
@@ -27,14 +29,15 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The segment and MAC address that identify the endpoint. `None` in a trunk network, which has several segments, and
-    /// for the host kernel's port, which has the gateway's MAC address.
+    /// The segment and MAC address that identify the endpoint. `None` in a trunk network, which has
+    /// several segments, and for the host kernel's port, which has the gateway's MAC address.
     pub fn mac_key(&self) -> Option<MacKey> {
         (self.segment != SegmentId::NONE && !self.is_host_port())
             .then_some((self.segment, self.mac))
     }
 
-    /// Whether this is the TAP that connects the host's kernel to the network. Such a port is created and removed with the network.
+    /// Whether this is the TAP that connects the host's kernel to the network. Such a port is
+    /// created and removed with the network.
     pub fn is_host_port(&self) -> bool {
         config::Outside::is_host_port(&self.spec.name)
     }

@@ -1,4 +1,5 @@
-//! Virtual machines: their TAPs on this host, and what this host has observed of their locations and DHCP leases.
+//! Virtual machines: their TAPs on this host, and what this host has observed of their locations
+//! and DHCP leases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,8 @@ pub struct Guest {
     pub uses_lan_dhcp: bool,
 }
 
-/// The observed state of guests, by network and MAC address. It also covers the remotes that have migrated between two peers.
+/// The observed state of guests, by network and MAC address. It also covers the remotes that have
+/// migrated between two peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestStates(BTreeMap<String, GuestState>);
 
@@ -35,7 +37,8 @@ pub struct GuestState {
     pub location: Option<Location>,
     /// When it arrived there, since the Unix epoch by this host's clock.
     pub arrived: Duration,
-    /// The address that the LAN's DHCP server has granted, and the end of that lease by the same clock.
+    /// The address that the LAN's DHCP server has granted, and the end of that lease by the same
+    /// clock.
     pub lease: Option<(Ipv4Net, Duration)>,
 }
 
@@ -68,7 +71,8 @@ impl GuestStates {
         self.0.is_empty()
     }
 
-    /// Forgets the states that belong to no guest of `model`, and to no remote on a static peer. Returns whether there were any.
+    /// Forgets the states that belong to no guest of `model`, and to no remote on a static peer.
+    /// Returns whether there were any.
     pub fn retain_known(&mut self, model: &Model) -> bool {
         let is_known = |key: &str, state: &GuestState| {
             let (network, mac) = key.split_once('/')?;

@@ -27,12 +27,14 @@ pub enum Error {
     NotRetired { what: &'static str, id: u16 },
 }
 
-/// An allocator for one kind of ID. It hands out the lowest free ID, so that tables indexed by ID stay short.
+/// An allocator for one kind of ID. It hands out the lowest free ID, so that tables indexed by ID
+/// stay short.
 #[derive(Debug, Clone)]
 struct IdPool {
     kind_name: &'static str,
     range: RangeInclusive<u16>,
-    /// The allocator's state. Its `owners` map holds the assignments imported from the previous process in a hot restart.
+    /// The allocator's state. Its `owners` map holds the assignments imported from the previous
+    /// process in a hot restart.
     state: IdPoolState,
     retired_ids: BTreeSet<u16>,
 }
@@ -121,8 +123,8 @@ impl Ids {
         }
     }
 
-    /// Drops the assignments imported in a hot restart. IDs that no object claimed stay allocated, because shared tables may still refer to
-    /// them.
+    /// Drops the assignments imported in a hot restart. IDs that no object claimed stay allocated,
+    /// because shared tables may still refer to them.
     pub(crate) fn clear_inherited(&mut self) {
         (self.segments.state.owners, self.ports.state.owners) = Default::default();
     }
@@ -154,17 +156,20 @@ impl Ids {
         Ok(port)
     }
 
-    /// The generation of a port ID. It lets the MAC table detect entries that were learned before the ID was reused.
+    /// The generation of a port ID. It lets the MAC table detect entries that were learned before
+    /// the ID was reused.
     pub fn generation(&self, port: PortId) -> PortGeneration {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }
 
-    /// Marks a segment ID, which must be in use, as retired. It cannot be reallocated until it is released.
+    /// Marks a segment ID, which must be in use, as retired. It cannot be reallocated until it is
+    /// released.
     pub fn retire_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.retire(id.0)
     }
 
-    /// Marks a port ID, which must be in use, as retired. It cannot be reallocated until it is released.
+    /// Marks a port ID, which must be in use, as retired. It cannot be reallocated until it is
+    /// released.
     pub fn retire_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.retire(id.0)
     }

@@ -22,7 +22,8 @@
 //! | [`store`], [`device_location`] | persistent state in redb, written before a change is acknowledged |
 //! | [`check`] | `heddle check` |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -92,7 +93,8 @@ pub struct Model {
     pub underlay: Option<Arc<Underlay>>,
     /// The peers, by name. These names never collide with endpoint or uplink names.
     pub peers: Map<String, Arc<Peer>>,
-    /// The remote endpoints, by segment and MAC address. These keys never collide with those of local endpoints.
+    /// The remote endpoints, by segment and MAC address. These keys never collide with those of
+    /// local endpoints.
     pub remotes: Map<MacKey, Arc<Remote>>,
     /// The services of all networks, by name.
     pub services: Map<String, Arc<Service>>,
@@ -105,11 +107,14 @@ pub struct Model {
     guests: Arc<BTreeMap<String, Guest>>,
     access_index: access::AccessIndex,
     selector_index: selector_index::SelectorIndex,
-    /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
+    /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the
+    /// endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,
-    /// The set of (segment, backend without its port, service name) triples, for finding the services that use a backend.
+    /// The set of (segment, backend without its port, service name) triples, for finding the
+    /// services that use a backend.
     backend_index: Map<(SegmentId, BackendTarget, String), ()>,
-    /// The later keys of each network that has any. They are not in `networks`, whose type is released.
+    /// The later keys of each network that has any. They are not in `networks`, whose type is
+    /// released.
     routings: Map<String, Routing>,
     /// The peers whose backends get no new connections from this host, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
@@ -144,7 +149,8 @@ impl Model {
         self.endpoints.get(&Outside::host_port_name(network))
     }
 
-    /// The endpoints that an engine's container has in networks other than that of `endpoint`. It visits all endpoints.
+    /// The endpoints that an engine's container has in networks other than that of `endpoint`. It
+    /// visits all endpoints.
     pub fn in_other_networks(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Endpoint>> {
         let netns = endpoint.engine_netns();
         self.endpoints.values().filter(move |other| {
@@ -154,7 +160,8 @@ impl Model {
         })
     }
 
-    /// The endpoints in the namespace of `endpoint`, if it has one, with itself. It visits all endpoints.
+    /// The endpoints in the namespace of `endpoint`, if it has one, with itself. It visits all
+    /// endpoints.
     pub fn in_same_netns(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Endpoint>> {
         let netns = endpoint.netns();
         self.members().filter(move |other| netns.is_some() && other.netns() == netns)
@@ -172,13 +179,15 @@ impl Model {
         self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
     }
 
-    /// Whether the host's kernel is attached to the networks. Otherwise the egress link, if there is one, serves only published ports.
+    /// Whether the host's kernel is attached to the networks. Otherwise the egress link, if there
+    /// is one, serves only published ports.
     pub fn includes_host(&self) -> bool {
         self.endpoints.contains_key(OUTSIDE)
             && self.networks.get(OUTSIDE).is_some_and(|link| !link.spec.isolated)
     }
 
-    /// Always false, because `underlay.masquerade` is obsolete: egress always goes through the host's kernel.
+    /// Always false, because `underlay.masquerade` is obsolete: egress always goes through the
+    /// host's kernel.
     pub fn masquerades(&self) -> bool {
         false
     }
@@ -235,13 +244,15 @@ impl Model {
         self.host_port(&network.spec.name)
     }
 
-    /// The name of an endpoint's port in reports. The TAP that connects a Linux bridge is shown under the bridge's name.
+    /// The name of an endpoint's port in reports. The TAP that connects a Linux bridge is shown
+    /// under the bridge's name.
     pub fn port_name<'a>(&'a self, endpoint: &'a Endpoint) -> &'a str {
         let network = endpoint.is_host_port().then(|| self.networks.get(&endpoint.spec.network));
         network.flatten().and_then(|network| network.spec.bridge()).unwrap_or(&endpoint.spec.name)
     }
 
-    /// The display name of each segment: its network's name or, for a VLAN that only trunks carry, the parent device and VLAN ID.
+    /// The display name of each segment: its network's name or, for a VLAN that only trunks carry,
+    /// the parent device and VLAN ID.
     pub fn segments(&self) -> HashMap<SegmentId, String> {
         let mut names = HashMap::new();
         for uplink in self.uplinks.values() {

@@ -12,8 +12,8 @@ use crate::Origin;
 /// A network with its allocated IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// The segment ID, which is stable while the network keeps its parent and VLAN. [`SegmentId::NONE`] for a trunk network, whose segments
-    /// are in `trunk`.
+    /// The segment ID, which is stable while the network keeps its parent and VLAN.
+    /// [`SegmentId::NONE`] for a trunk network, whose segments are in `trunk`.
     pub id: SegmentId,
     /// The VLAN ID on the parent, if any. Endpoints see its frames untagged.
     pub vlan: Option<Vid>,
@@ -25,13 +25,14 @@ pub struct Network {
     pub origin: Origin,
     /// The configuration, with the resolved MTU.
     pub spec: config::Network,
-    /// The port ID of heddle's own IP stack at the network's gateway address. It changes only with the segment ID, and is unused if there
-    /// is no gateway.
+    /// The port ID of heddle's own IP stack at the network's gateway address. It changes only with
+    /// the segment ID, and is unused if there is no gateway.
     pub host: PortId,
     /// How often the gateway's port ID has been reused.
     pub host_generation: PortGeneration,
     /// The gateway's MAC address.
     pub gateway_mac: MacAddr,
-    /// Whether any of the network's services has a published port, in which case its endpoints must be able to reply to external clients.
+    /// Whether any of the network's services has a published port, in which case its endpoints must
+    /// be able to reply to external clients.
     pub publishes: bool,
 }

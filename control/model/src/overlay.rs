@@ -1,7 +1,7 @@
 //! The objects of overlay networks: the underlay, peers and remote endpoints.
 //!
-//! The underlay and each peer are ports. Remotes are keyed by segment and MAC address, so an endpoint
-//! that moves to another host is a single change.
+//! The underlay and each peer are ports. Remotes are keyed by segment and MAC address, so an
+//! endpoint that moves to another host is a single change.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -37,7 +37,8 @@ pub struct Underlay {
     pub spec: config::Underlay,
     /// This host's tunnel address; unspecified while it has none.
     pub address: IpAddr,
-    /// On a dual-stack underlay, this host's address of the second IP version. It serves published ports, but no tunnels.
+    /// On a dual-stack underlay, this host's address of the second IP version. It serves published
+    /// ports, but no tunnels.
     pub other: Option<IpAddr>,
     /// The device's MAC address; zero while the device is missing.
     pub mac: MacAddr,
@@ -58,7 +59,8 @@ pub struct Peer {
     pub origin: Origin,
     /// The peer's configuration.
     pub spec: config::Peer,
-    /// The segments in which the peer has endpoints, and whose flooded frames it therefore receives.
+    /// The segments in which the peer has endpoints, and whose flooded frames it therefore
+    /// receives.
     pub segments: BTreeSet<SegmentId>,
 }
 
@@ -115,7 +117,8 @@ impl Underlay {
 }
 
 impl Remote {
-    /// Builds a remote endpoint from its configuration, with the prefix lengths and the default MAC address that its network gives it.
+    /// Builds a remote endpoint from its configuration, with the prefix lengths and the default MAC
+    /// address that its network gives it.
     pub(crate) fn new(
         origin: Origin,
         spec: &Arc<config::Remote>,

@@ -1,4 +1,5 @@
-//! The selectors of local endpoints. Those of remote endpoints arrive as aliases, which is their form in the cluster's records.
+//! The selectors of local endpoints. Those of remote endpoints arrive as aliases, which is their
+//! form in the cluster's records.
 
 use base::cow_map::Map;
 use config::Selectors;
@@ -10,7 +11,8 @@ use crate::Model;
 pub(crate) struct SelectorIndex {
     /// By endpoint name. Endpoints without selectors are left out.
     by_endpoint: Map<String, Selectors>,
-    /// Maps a selector and an endpoint's name to the selector's position among those of the endpoint.
+    /// Maps a selector and an endpoint's name to the selector's position among those of the
+    /// endpoint.
     positions: Map<(String, String), usize>,
 }
 

@@ -34,7 +34,8 @@ pub struct Service {
 /// A backend's run-time status: drain progress and health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BackendStatus {
-    /// When the backend started to drain, as time since the Unix epoch; `None` if it is not draining.
+    /// When the backend started to drain, as time since the Unix epoch; `None` if it is not
+    /// draining.
     pub drains_since: Option<Duration>,
     /// Whether the drain has timed out.
     pub is_drained: bool,
@@ -47,9 +48,11 @@ pub struct BackendStatus {
 pub enum BackendEligibility {
     /// The backend serves existing and new connections.
     All,
-    /// The backend serves existing connections, and gets new ones only if no other backend accepts any.
+    /// The backend serves existing connections, and gets new ones only if no other backend accepts
+    /// any.
     Old,
-    /// The backend's drain has timed out. It serves no connections, unless no other backend accepts any.
+    /// The backend's drain has timed out. It serves no connections, unless no other backend accepts
+    /// any.
     Rest,
     /// The backend serves no connections.
     Nothing,
@@ -97,15 +100,16 @@ impl Service {
         configured_targets.chain(self.removed.iter().map(|(target, _)| target))
     }
 
-    /// The backends that `spec` no longer lists but that are still draining. They come from the service's previous version `old`, or after
-    /// a restart from the stored `drains`.
+    /// The backends that `spec` no longer lists but that are still draining. They come from the
+    /// service's previous version `old`, or after a restart from the stored `drains`.
     pub(crate) fn removed_backends(
         old: Option<&Self>,
         spec: &config::Service,
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // An unchanged service keeps its draining backends. Their timeouts are handled by the periodic `Inventory::plan_drain_timeouts`.
+        // An unchanged service keeps its draining backends. Their timeouts are handled by the
+        // periodic `Inventory::plan_drain_timeouts`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
@@ -144,15 +148,16 @@ impl Service {
         model.address_owner(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
     }
 
-    /// Computes the backend statuses for `spec`, carrying over those of the service's `old` version. `drain_start` returns the stored start
-    /// time of a backend's drain.
+    /// Computes the backend statuses for `spec`, carrying over those of the service's `old`
+    /// version. `drain_start` returns the stored start time of a backend's drain.
     pub fn backend_statuses(
         old: Option<&Self>,
         spec: &config::Service,
         drain_start: impl Fn(&BackendTarget) -> Option<Duration>,
         now: Duration,
     ) -> Vec<BackendStatus> {
-        // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic `Inventory::plan_drain_timeouts`.
+        // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic
+        // `Inventory::plan_drain_timeouts`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }
@@ -160,8 +165,8 @@ impl Service {
             let position =
                 |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
-            // A backend that is added again starts a new drain. A start time in the future is clamped, because the clock
-            // may have been set back.
+            // A backend that is added again starts a new drain. A start time in the future is
+            // clamped, because the clock may have been set back.
             let drains_since = (backend.state == State::Draining).then(|| {
                 let recorded_start =
                     drain_start(&backend.place).filter(|_| old.is_none() || old_status.is_some());

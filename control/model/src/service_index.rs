@@ -48,8 +48,9 @@ impl Model {
         aliases.iter().any(|alias| self.services_with_backend(alias_key(alias)).next().is_some())
     }
 
-    /// Adds a backend for each local or remote endpoint that has an alias listed in `spec.backends`. The new backend copies the weight and
-    /// state of that entry; if several of the endpoint's aliases are listed, the endpoint's first alias wins.
+    /// Adds a backend for each local or remote endpoint that has an alias listed in
+    /// `spec.backends`. The new backend copies the weight and state of that entry; if several of
+    /// the endpoint's aliases are listed, the endpoint's first alias wins.
     pub(crate) fn with_selected_backends(
         &self,
         segment: SegmentId,
@@ -110,7 +111,8 @@ impl Model {
     }
 }
 
-/// The backend index keys under which services can refer to an endpoint with this name and these addresses.
+/// The backend index keys under which services can refer to an endpoint with this name and these
+/// addresses.
 fn backend_keys(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<BackendKey> {
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
     let targets = addresses.chain(name.cloned().map(BackendTarget::Endpoint));

@@ -29,7 +29,8 @@ use crate::ipam::{Lease, Record};
 use crate::{DrainRecord, ListenerKey, PublishedRecord, Stored, VniRecord};
 use reserve::ReservedSpace;
 
-/// The version of the state file's format. A file with a higher version was written by a newer heddle.
+/// The version of the state file's format. A file with a higher version was written by a newer
+/// heddle.
 const FORMAT_VERSION: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
 /// The file holds the labels of containers, which other users must not read.
@@ -39,7 +40,8 @@ const RESERVE_FILE_NAME: &str = "reserve";
 // Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
 
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// Maps a network and address to the lease's owner and the end of its quarantine, if any, in nanoseconds since the Unix epoch.
+/// Maps a network and address to the lease's owner and the end of its quarantine, if any, in
+/// nanoseconds since the Unix epoch.
 const LEASES: TableDefinition<'_, (&str, &str), (&str, Option<u64>)> =
     TableDefinition::new("leases");
 // The next five tables map object names to their JSON bodies.
@@ -48,14 +50,17 @@ const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoin
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
-/// Maps an endpoint's name to the JSON value of its `selectors`. Versions before 0.4.0 would reject an endpoint with that key in its body.
+/// Maps an endpoint's name to the JSON value of its `selectors`. Versions before 0.4.0 would reject
+/// an endpoint with that key in its body.
 const SELECTORS: TableDefinition<'_, &str, &str> = TableDefinition::new("selectors");
-/// Maps the namespace and name of each device that heddle has created, or is about to create, to its interface alias.
+/// Maps the namespace and name of each device that heddle has created, or is about to create, to
+/// its interface alias.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
 const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 
-/// Maps a service and backend to the start of the backend's drain, in nanoseconds since the Unix epoch.
+/// Maps a service and backend to the start of the backend's drain, in nanoseconds since the Unix
+/// epoch.
 const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("drains");
 
 /// Maps a service, protocol and target port to the allocated published port.
@@ -153,7 +158,8 @@ pub struct Store {
     /// `None` after a failed write, because redb accepts no further write until it is reopened.
     database: Option<Database>,
     path: PathBuf,
-    /// Writes that are buffered during a hot restart, until this process has taken over from the previous one.
+    /// Writes that are buffered during a hot restart, until this process has taken over from the
+    /// previous one.
     deferred_writes: Option<(Vec<Record>, Vec<Edit>)>,
     reserve: ReservedSpace,
 }
@@ -248,8 +254,8 @@ impl Store {
         result.inspect_err(|_| self.database = None)
     }
 
-    /// Buffers all writes until [`release`](Self::release). In a hot restart, the previous process may still resume and needs the state
-    /// unchanged.
+    /// Buffers all writes until [`release`](Self::release). In a hot restart, the previous process
+    /// may still resume and needs the state unchanged.
     pub fn hold(&mut self) {
         self.deferred_writes.get_or_insert_default();
     }
@@ -340,7 +346,8 @@ impl Edit {
 }
 
 fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
-    // Every version of heddle creates these two tables, so a missing one is an error instead of an empty table.
+    // Every version of heddle creates these two tables, so a missing one is an error instead of an
+    // empty table.
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
     let leases = read_rows(read, LEASES, |(network, address), (owner, until)| {
@@ -397,8 +404,8 @@ fn load_selectors(read: &ReadTransaction, objects: &mut [Stored]) -> Result<(), 
     Ok(())
 }
 
-/// Reads a table and converts each row. A missing table counts as empty, because tables are created by their first write. An error from
-/// `convert` is reported as corruption.
+/// Reads a table and converts each row. A missing table counts as empty, because tables are created
+/// by their first write. An error from `convert` is reported as corruption.
 fn read_rows<K: redb::Key, V: redb::Value, T>(
     read: &ReadTransaction,
     table: TableDefinition<'_, K, V>,

@@ -13,7 +13,8 @@ pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
     format!("[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n{keys}\n")
 }
 
-/// Builds the desired state from configuration text and `stored` objects, and asserts that none of them is skipped.
+/// Builds the desired state from configuration text and `stored` objects, and asserts that none of
+/// them is skipped.
 pub(crate) fn desired(text: &str, stored: &[Stored]) -> Desired {
     let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), stored);
     assert_eq!(skipped, []);
@@ -30,7 +31,8 @@ pub(crate) fn link() -> Link {
     Link { addresses: addresses.map(|address| address.parse().unwrap()).into(), ..Link::default() }
 }
 
-/// Plans the configuration `text` with the underlay device [`link`], at `now` seconds after the Unix epoch.
+/// Plans the configuration `text` with the underlay device [`link`], at `now` seconds after the
+/// Unix epoch.
 pub(crate) fn try_plan(old: &Inventory, text: &str, now: u64) -> Result<Plan, Vec<PlanError>> {
     old.plan_with_link(&desired(text, &[]), &link(), secs(now))
 }

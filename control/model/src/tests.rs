@@ -157,7 +157,8 @@ fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     assert!(!next.model().endpoints.contains_key("d"));
 }
 
-/// A configuration with three networks on one parent: an untagged one, a VLAN, and a trunk that carries both and a third VLAN.
+/// A configuration with three networks on one parent: an untagged one, a VLAN, and a trunk that
+/// carries both and a third VLAN.
 const PARENT_CONFIG: &str = r#"
 [[network]]
 name = "house"
@@ -213,7 +214,8 @@ fn networks_on_one_parent_device_share_a_segment_per_vlan() {
     assert_eq!((untagged.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
     assert_eq!([trunk_network.id, model.endpoints["vm"].segment], [SegmentId::NONE; 2]);
     assert_eq!(model.endpoints["b"].segment, lan10.id);
-    // `a` gets the first address of the range that is not reserved for the router. Endpoints of a trunk get no address.
+    // `a` gets the first address of the range that is not reserved for the router. Endpoints of a
+    // trunk get no address.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);
     assert_eq!(addresses(&next, "vm"), [""; 0]);
     let ports: Vec<&str> = model.ports().map(|(_, name)| name).collect();
@@ -270,7 +272,8 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     let Plan { changes, retired, .. } = plan(&inventory, &other_vlan);
     let expected = "EndpointRemoved NetworkRemoved UplinkChanged NetworkAdded EndpointAdded";
     assert_eq!(change_kinds(&changes), expected);
-    // The trunk still carries VLAN 10, so its segment stays. Only the gateway's and the endpoint's port IDs are retired.
+    // The trunk still carries VLAN 10, so its segment stays. Only the gateway's and the endpoint's
+    // port IDs are retired.
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
     let Plan { next, changes, retired, .. } = plan(&inventory, BASE);

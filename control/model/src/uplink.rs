@@ -25,7 +25,8 @@ pub struct Uplink {
     pub generation: PortGeneration,
     /// The device's name in heddle's own namespace.
     pub device: String,
-    /// The port's name: the device's name, followed by `:parent` if the same device is also the underlay.
+    /// The port's name: the device's name, followed by `:parent` if the same device is also the
+    /// underlay.
     pub name: String,
     /// The I/O backend.
     pub io: Io,
@@ -92,7 +93,8 @@ pub(crate) struct UplinkSpec<'d> {
     vlans: BTreeMap<Vid, Ageing>,
 }
 
-/// The MAC ageing time that a network sets for a segment. The variants are in ascending order of precedence.
+/// The MAC ageing time that a network sets for a segment. The variants are in ascending order of
+/// precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ageing {
     /// Set by a trunk network. Among trunks, the longest time wins.

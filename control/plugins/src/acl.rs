@@ -7,7 +7,8 @@ use serde_json::Value;
 /// The options, named as in `[[port]]`.
 pub(crate) const OPTIONS: [&str; 3] = ["acl", "acl_audit", "dns_filter"];
 
-/// The endpoint's keys for those of `options` that are about access rules. The daemon validates them.
+/// The endpoint's keys for those of `options` that are about access rules. The daemon validates
+/// them.
 pub(crate) fn endpoint_keys<'o>(
     options: impl IntoIterator<Item = (&'o str, Value)>,
     scope: Scope,
@@ -28,7 +29,8 @@ pub(crate) fn endpoint_keys<'o>(
     keys
 }
 
-/// Whether an unknown option looks like one of [`OPTIONS`]. Ignoring it would leave the container unconfined.
+/// Whether an unknown option looks like one of [`OPTIONS`]. Ignoring it would leave the container
+/// unconfined.
 pub(crate) fn is_misspelt(option: &str) -> bool {
     let plain = option.to_ascii_lowercase().replace('-', "_");
     let plain = plain.trim().trim_start_matches("heddle.");

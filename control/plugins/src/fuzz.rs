@@ -26,7 +26,8 @@ pub struct FrontEnds {
 }
 
 impl FrontEnds {
-    /// Front ends for the daemon at `api`, with their state in a directory and a container at `netns`.
+    /// Front ends for the daemon at `api`, with their state in a directory and a container at
+    /// `netns`.
     ///
     /// # Panics
     /// If the directory cannot be used.
@@ -35,8 +36,9 @@ impl FrontEnds {
         Self { api: api.to_owned(), netns: netns.to_owned(), docker }
     }
 
-    /// Handles one request. `target` is a Docker plugin method, `cni` (ADD), `cni COMMAND`, `netavark`
-    /// (setup) or `netavark teardown`. An error is the message that the runtime would get.
+    /// Handles one request. `target` is a Docker plugin method, `cni` (ADD), `cni COMMAND`,
+    /// `netavark` (setup) or `netavark teardown`. An error is the message that the runtime would
+    /// get.
     pub fn call(&self, target: &str, request: &str) -> Result<Effect, String> {
         let paths = [&*self.api, &self.netns];
         let outcome = match target.split_once(' ').unwrap_or((target, "")) {
@@ -49,8 +51,8 @@ impl FrontEnds {
     }
 }
 
-/// Fuzz target: handles one plugin request without a daemon. The first line of `script` is a Docker plugin method, `cni`
-/// or `netavark`; the rest is the request body.
+/// Fuzz target: handles one plugin request without a daemon. The first line of `script` is a Docker
+/// plugin method, `cni` or `netavark`; the rest is the request body.
 ///
 /// # Panics
 /// If the request fails without a meaningful message.

@@ -1,7 +1,9 @@
-//! The front ends for container runtimes: Docker's network and IPAM drivers, swarm services, CNI and
-//! netavark. They are clients of heddle's API, and depend on neither the switch nor the cluster.
+//! The front ends for container runtimes: Docker's network and IPAM drivers, swarm services, CNI
+//! and netavark. They are clients of heddle's API, and depend on neither the switch nor the
+//! cluster.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod acl;

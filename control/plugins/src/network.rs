@@ -23,8 +23,9 @@ pub(crate) struct Mismatch {
     requested: String,
 }
 
-/// Sets the gateway addresses of a new network, unless they are already configured. In a network with a parent device they belong to the
-/// LAN's routers, and become reserved addresses instead, as they do in the subnets of `no_gateway`.
+/// Sets the gateway addresses of a new network, unless they are already configured. In a network
+/// with a parent device they belong to the LAN's routers, and become reserved addresses instead, as
+/// they do in the subnets of `no_gateway`.
 pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
         let family_gateways: Vec<_> =
@@ -42,9 +43,9 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     }
 }
 
-/// Sets `prefer_offload` for a new network with a parent device, unless it sets `io` or `ipvlan`, or other
-/// networks use that parent in another I/O mode. Otherwise a NIC with zero-copy would get an XDP program
-/// until the first container starts, and each change resets its link.
+/// Sets `prefer_offload` for a new network with a parent device, unless it sets `io` or `ipvlan`,
+/// or other networks use that parent in another I/O mode. Otherwise a NIC with zero-copy would get
+/// an XDP program until the first container starts, and each change resets its link.
 pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
@@ -83,8 +84,9 @@ pub(crate) fn is_managed(network: &Network) -> bool {
     network.keys.get("manage_devices") != Some(&Value::Bool(false))
 }
 
-/// Keeps only the requested settings that matter for security (`encrypted`, `internal`, `isolated`). An existing network may differ in all
-/// others, for example after `heddle network update`.
+/// Keeps only the requested settings that matter for security (`encrypted`, `internal`,
+/// `isolated`). An existing network may differ in all others, for example after
+/// `heddle network update`.
 pub(crate) fn security_keys(mut requested: Keys) -> Keys {
     requested.retain(|key, value| {
         ["encrypted", "internal", "isolated"].contains(&key.as_str()) && *value != false
@@ -92,7 +94,8 @@ pub(crate) fn security_keys(mut requested: Keys) -> Keys {
     requested
 }
 
-/// Checks that an existing network has the requested `[[network]]` settings, and reports the first that differs.
+/// Checks that an existing network has the requested `[[network]]` settings, and reports the first
+/// that differs.
 pub(crate) fn check_matches(network: &Network, requested: &Keys) -> Result<(), Mismatch> {
     let mut actual = network.keys.clone();
     actual.retain(|key, _| !["origin", "gateway_mac", "endpoints"].contains(&key.as_str()));
@@ -109,7 +112,8 @@ pub(crate) fn check_matches(network: &Network, requested: &Keys) -> Result<(), M
     })
 }
 
-/// Whether a network's setting `key` is equivalent to `value`. The network may have more subnets and reserved addresses than requested.
+/// Whether a network's setting `key` is equivalent to `value`. The network may have more subnets
+/// and reserved addresses than requested.
 fn setting_matches(network: &Keys, key: &str, value: &Value) -> bool {
     let actual = network.get(key).unwrap_or(&Value::Bool(false));
     if actual == value || *value == "auto" || *value == json!([]) {

@@ -11,15 +11,18 @@ use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 /// A container's fixed port mappings. Runtimes send a range as one mapping per port, in any order.
 #[derive(Debug, Default)]
 pub(crate) struct Mappings {
-    /// The first and last container port of each mapping, by [`MergeKey`]. Only mappings in the same group can be merged into a range.
+    /// The first and last container port of each mapping, by [`MergeKey`]. Only mappings in the
+    /// same group can be merged into a range.
     groups: BTreeMap<MergeKey, Vec<(u32, u32)>>,
 }
 
-/// The key of mappings that can be merged into one range: protocol, host address, and host port minus container port.
+/// The key of mappings that can be merged into one range: protocol, host address, and host port
+/// minus container port.
 type MergeKey = (String, Option<IpAddr>, i32);
 
 impl Mappings {
-    /// Adds a mapping of `count` consecutive host ports, starting at `host`, to container ports starting at `container`.
+    /// Adds a mapping of `count` consecutive host ports, starting at `host`, to container ports
+    /// starting at `container`.
     pub(crate) fn add(
         &mut self,
         protocol: &str,
@@ -35,7 +38,8 @@ impl Mappings {
             .push((first_port, first_port + u32::from(count.max(1)) - 1));
     }
 
-    /// Merges the mappings into the fewest port ranges. The result does not depend on the order in which they were added.
+    /// Merges the mappings into the fewest port ranges. The result does not depend on the order in
+    /// which they were added.
     pub(crate) fn coalesce(self) -> Result<Vec<HostPort>, PortSyntaxError> {
         let mut ports = Vec::new();
         for ((protocol, address, offset), mut ranges) in self.groups {
@@ -67,7 +71,8 @@ pub(crate) fn parse_host_ip(text: &str) -> Result<Option<IpAddr>, PortSyntaxErro
     if text.is_empty() { Ok(None) } else { host_address(text).map(Some) }
 }
 
-/// Builds the service that implements one published port or port range of an endpoint. `index` makes its name unique.
+/// Builds the service that implements one published port or port range of an endpoint. `index`
+/// makes its name unique.
 pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPort) -> ServiceSpec {
     ServiceSpec {
         name: format!("{endpoint}-{index}"),
@@ -79,7 +84,8 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
     }
 }
 
-/// Returns true, with a warning, if the network has a parent device. Ports are not published there, as with macvlan.
+/// Returns true, with a warning, if the network has a parent device. Ports are not published there,
+/// as with macvlan.
 pub(crate) fn warn_if_ignored(network: Option<Network>, endpoint: &str) -> bool {
     let lan_network = network.filter(|network| network.parent.is_some());
     lan_network.inspect(|Network { name: network, .. }| {

@@ -1,5 +1,5 @@
-//! Several networks of a runtime on one parent, VLAN or named bridge. They are one broadcast domain, so they share one heddle network,
-//! which has the subnets of all.
+//! Several networks of a runtime on one parent, VLAN or named bridge. They are one broadcast
+//! domain, so they share one heddle network, which has the subnets of all.
 
 use std::net::IpAddr;
 

@@ -14,7 +14,8 @@
 //!
 //! The `switch` crate starts them and compiles their results into the forwarding tables.
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 mod deadlines;

@@ -24,15 +24,20 @@ use zerocopy::IntoBytes;
 /// The interval between calls of [`Probes::tick`].
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// The number of ticks over which a round's probes are spread, to avoid a burst with many peers. Each path is probed once per round.
+/// The number of ticks over which a round's probes are spread, to avoid a burst with many peers.
+/// Each path is probed once per round.
 const TICKS_PER_ROUND: usize = 20;
-/// The number of probe rounds per packet size. One extra round at the end waits for the last replies.
+/// The number of probe rounds per packet size. One extra round at the end waits for the last
+/// replies.
 const ROUNDS_PER_SIZE: usize = 7;
-/// The number of replies that confirm the full MTU. One is not enough, because it may be a late reply to another probe.
+/// The number of replies that confirm the full MTU. One is not enough, because it may be a late
+/// reply to another probe.
 const FULL_SIZE_ANSWERS: usize = 2;
-/// A peer that may not run heddle is assumed to answer the ARP probes if it sends at least this many frames during a run.
+/// A peer that may not run heddle is assumed to answer the ARP probes if it sends at least this
+/// many frames during a run.
 const MIN_FOREIGN_FRAMES: u64 = 5;
-/// The maximum number of a peer's endpoints that are probed in turn; several are used in case one has just been removed.
+/// The maximum number of a peer's endpoints that are probed in turn; several are used in case one
+/// has just been removed.
 const MAX_PROBED_REMOTES: usize = 3;
 
 /// The cleartext or the encrypted path to a peer.
@@ -98,14 +103,15 @@ struct Progress {
 }
 
 impl Path {
-    /// The paths that can be probed. A peer accepts frames only in a network in which both hosts have
-    /// endpoints, and passes probes to its control plane only if the network has a gateway.
+    /// The paths that can be probed. A peer accepts frames only in a network in which both hosts
+    /// have endpoints, and passes probes to its control plane only if the network has a gateway.
     pub fn all(model: &Model) -> Vec<Self> {
         Self::for_networks(model, |_| true, |_| false)
     }
 
-    /// Like [`Path::all`], but only in the selected networks. A cluster member has the same services as this host, so it can also be probed
-    /// in a network that has a published port but no local endpoint.
+    /// Like [`Path::all`], but only in the selected networks. A cluster member has the same
+    /// services as this host, so it can also be probed in a network that has a published port but
+    /// no local endpoint.
     pub fn for_networks(
         model: &Model,
         is_selected: impl Fn(&Network) -> bool,
@@ -155,7 +161,8 @@ impl Path {
         self.peer.spec.fingerprint.is_some()
     }
 
-    /// Builds an ARP probe for a remote endpoint. Its source is a local endpoint's MAC address, which the peer accepts and can reply to.
+    /// Builds an ARP probe for a remote endpoint. Its source is a local endpoint's MAC address,
+    /// which the peer accepts and can reply to.
     fn arp_probe(&self, remote: &Remote) -> Option<Vec<u8>> {
         let target = remote.addresses.iter().find_map(|address| match address.addr() {
             IpAddr::V4(address) => Some(address),
@@ -186,8 +193,8 @@ impl Probes {
         Self { paths: paths.into_iter().map(to_entry).collect(), tick_count: 0 }
     }
 
-    /// Calls `send` for each probe frame that is due; an error from `send` stops the probing of that path. Returns whether the run
-    /// continues. A run takes at most 300 ticks.
+    /// Calls `send` for each probe frame that is due; an error from `send` stops the probing of
+    /// that path. Returns whether the run continues. A run takes at most 300 ticks.
     pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
         let round = self.tick_count / TICKS_PER_ROUND;
         let slot = self.tick_count % TICKS_PER_ROUND;
@@ -215,7 +222,8 @@ impl Probes {
         }
     }
 
-    /// The result for each path. `received` returns the number of frames that a peer has sent during the run.
+    /// The result for each path. `received` returns the number of frames that a peer has sent
+    /// during the run.
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
         let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
         let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();

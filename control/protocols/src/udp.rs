@@ -15,7 +15,8 @@ pub(crate) fn headers_len(address: SocketAddr) -> usize {
     UDP_HEADER_LEN + if address.is_ipv4() { IPV4_HEADER_LEN } else { IPV6_HEADER_LEN }
 }
 
-/// Writes the IP header, UDP header and payload into `packet`, which must have room for them. Both addresses must have the same IP version.
+/// Writes the IP header, UDP header and payload into `packet`, which must have room for them. Both
+/// addresses must have the same IP version.
 pub(crate) fn write_packet(packet: &mut [u8], from: SocketAddr, to: SocketAddr, payload: &[u8]) {
     let [source, destination] = [from.ip(), to.ip()].map(IpAddr::into);
     let length = UDP_HEADER_LEN + payload.len();

@@ -38,8 +38,8 @@ pub(super) enum Command {
     /// leaves the containers' devices in place for the next start; `heddle stop --detach` removes
     /// them. HEDDLE_LOG sets the log level: error, warn, info (default), debug or trace.
     Run {
-        /// The configuration file. Default: /etc/heddle/heddle.toml, or without that the settings of
-        /// `heddle setup`, which are kept in /var/lib/heddle/default.toml.
+        /// The configuration file. Default: /etc/heddle/heddle.toml, or without that the settings
+        /// of `heddle setup`, which are kept in /var/lib/heddle/default.toml.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// Handoff protocol version. Passed by the running daemon to the new process; see
@@ -70,9 +70,10 @@ pub(super) enum Command {
     },
     /// Check this host and the paths to its peers, and print a fix for each problem.
     ///
-    /// Covers kernel features, devices, firewall, ports, subnets and resolvers. Prints problems first, and exits with 1 if a check fails. It checks the
-    /// objects of the running daemon, or else the configuration file. It sends probes to peers and
-    /// resolvers, and changes nothing. Checks that need more privileges are reported as skipped.
+    /// Covers kernel features, devices, firewall, ports, subnets and resolvers. Prints problems
+    /// first, and exits with 1 if a check fails. It checks the objects of the running daemon, or
+    /// else the configuration file. It sends probes to peers and resolvers, and changes nothing.
+    /// Checks that need more privileges are reported as skipped.
     Doctor(Doctor),
     /// Try heddle between network namespaces, beside a Linux bridge.
     ///
@@ -95,18 +96,20 @@ pub(super) enum Command {
     Trace(Trace),
     /// List recent connections and follow new ones, with names, verdicts and bytes.
     ///
-    /// Endpoints with access rules are always logged, and others while this command runs. The column AT says which end has logged a
-    /// connection. The bytes of one that is still open end in a plus sign.
+    /// Endpoints with access rules are always logged, and others while this command runs. The
+    /// column AT says which end has logged a connection. The bytes of one that is still open end in
+    /// a plus sign.
     Observe(super::observe::Observe),
     /// Make access rules or a map from the logged connections.
     #[command(subcommand)]
     Policy(super::observe::Policy),
     /// Show what would happen to a packet, and what would let it pass.
     ///
-    /// No packet is sent and no state changes. `heddle explain tcp web-1 10.0.9.66:80` queries the running daemon, with its learned MAC
-    /// addresses and tracked connections; `--config` uses a configuration file instead. Source and
-    /// destination are IP addresses, or names of endpoints and services in the sender's network.
-    /// Ports, MAC addresses and the ingress port are derived from them.
+    /// No packet is sent and no state changes. `heddle explain tcp web-1 10.0.9.66:80` queries the
+    /// running daemon, with its learned MAC addresses and tracked connections; `--config` uses a
+    /// configuration file instead. Source and destination are IP addresses, or names of endpoints
+    /// and services in the sender's network. Ports, MAC addresses and the ingress port are derived
+    /// from them.
     Explain(Explain),
     /// Capture frames on one port or on all, with the reason for each drop.
     ///

@@ -60,7 +60,8 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
 fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets = client.fetch("/v1/secrets")?;
     let secrets: Secrets = serde_json::from_value(secrets).map_err(Failure::version_mismatch)?;
-    // Use `create_new`, because other users may already have an existing file open and could read the keys.
+    // Use `create_new`, because other users may already have an existing file open and could read
+    // the keys.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let result = file.and_then(|mut file| file.write_all(secrets.to_string().as_bytes()));
     result.map_err(|error| Failure::of_file(path, error))
@@ -83,7 +84,8 @@ fn query_string(arguments: &Capture) -> String {
 /// The destination of `--write`.
 struct Sink<'a> {
     path: &'a Path,
-    /// The output file, created when the first block arrives so that a refused request leaves no file.
+    /// The output file, created when the first block arrives so that a refused request leaves no
+    /// file.
     file: Option<File>,
 }
 
@@ -113,7 +115,8 @@ impl BlockSplitter {
         self.buffer.extend_from_slice(chunk);
     }
 
-    /// The next pcapng block, if it is complete. Bytes 4 to 7 of a block hold its length, which heddle writes in little-endian order.
+    /// The next pcapng block, if it is complete. Bytes 4 to 7 of a block hold its length, which
+    /// heddle writes in little-endian order.
     fn next_block(&mut self) -> Option<&[u8]> {
         let unread_bytes = self.buffer.get(self.offset..)?;
         let length = u32::from_le_bytes(*unread_bytes.get(4..)?.first_chunk()?);

@@ -73,8 +73,8 @@ pub(super) enum Cluster {
     },
     /// Show or change the cluster's settings.
     Settings {
-        /// Whether only managers may create, change and remove networks, services and ports that all
-        /// hosts publish.
+        /// Whether only managers may create, change and remove networks, services and ports that
+        /// all hosts publish.
         #[arg(long, value_name = "BOOL")]
         managers_only: Option<bool>,
     },
@@ -86,7 +86,8 @@ pub(super) enum Cluster {
     /// Rotate the gossip encryption keys ahead of schedule. The old keys are rejected after one
     /// hour.
     RotateKeys,
-    /// Replace the cluster's CA and join tokens, which locks out former managers. Traffic continues.
+    /// Replace the cluster's CA and join tokens, which locks out former managers. Traffic
+    /// continues.
     RotateCa,
     /// Write the managers' state to a file. It contains the CA's key, so keep it secret.
     Backup {
@@ -158,7 +159,8 @@ fn post_action<T: DeserializeOwned>(
 fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
     let name = file.file_name().and_then(|name| name.to_str());
     let name = name.ok_or_else(|| Failure::of_file(file, "not a valid file name"))?;
-    // The backup is written with a rename, so refuse a target that is not a regular file, such as /dev/stdout.
+    // The backup is written with a rename, so refuse a target that is not a regular file, such as
+    // /dev/stdout.
     if fs::symlink_metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Failure::of_file(file, "exists and is not a regular file"));
     }

@@ -30,8 +30,8 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
-    // Release 713f164 answers the upgrade request before the new process has revoked outdated offloaded flows. This extra request waits for
-    // that.
+    // Release 713f164 answers the upgrade request before the new process has revoked outdated
+    // offloaded flows. This extra request waits for that.
     client.call(Method::GET, "/v1/workers", None)?;
     if json {
         return print_json(&body);

@@ -55,7 +55,8 @@ fn use_display_names(client: &Client, checks: &mut [Check]) {
     }
 }
 
-/// Loads the setup to check from the daemon or a configuration file, and reports that source in `checks`. `None` if there is no setup.
+/// Loads the setup to check from the daemon or a configuration file, and reports that source in
+/// `checks`. `None` if there is no setup.
 fn load_setup(
     api: &Path,
     file: Option<&Path>,

@@ -230,7 +230,8 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
 }
 
 impl DeviceArgs {
-    /// Opens the transmit and receive ports, pins this thread to the generator's core, and runs `work`.
+    /// Opens the transmit and receive ports, pins this thread to the generator's core, and runs
+    /// `work`.
     pub(super) fn with_bench<T>(
         &self,
         source: Source,

@@ -1,4 +1,5 @@
-//! `heddle guest`: creates the port of a virtual machine, prints what its hypervisor needs, and prepares its migration.
+//! `heddle guest`: creates the port of a virtual machine, prints what its hypervisor needs, and
+//! prepares its migration.
 
 use clap::{Args, Subcommand, ValueEnum};
 use client::Client;
@@ -166,7 +167,8 @@ fn qemu_arguments(guest: &Guest, mtu: u16) -> String {
     let mut device = format!("-device virtio-net-pci,netdev=net-{name},mac={mac},host_mtu={mtu}");
     if queues > 1 {
         backend += &format!(",queues={queues}");
-        // One interrupt vector for each direction of a queue, one for the configuration and one for control.
+        // One interrupt vector for each direction of a queue, one for the configuration and one for
+        // control.
         device += &format!(",mq=on,vectors={}", 2 * queues + 2);
     }
     format!("{backend} {device}")

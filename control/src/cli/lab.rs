@@ -28,8 +28,9 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
 
 /// Replaces this process with the same command under sudo, and returns only if that fails.
 ///
-/// This is needed because `sudo cargo run` does not find rustup's cargo. A user namespace would not do: it cannot load the BPF programs of
-/// flow offload, so the lab would not measure what a real host runs.
+/// This is needed because `sudo cargo run` does not find rustup's cargo. A user namespace would not
+/// do: it cannot load the BPF programs of flow offload, so the lab would not measure what a real
+/// host runs.
 fn exec_with_sudo(heddle: &Path) -> Failure {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let command = format!("{} {}", heddle.display(), arguments.join(" ".as_ref()).display());

@@ -53,7 +53,8 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the commit that `--version` prints after the version.
 pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
-    // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay each pod by 5 ms.
+    // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay
+    // each pod by 5 ms.
     if env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some() {
         return cni_main();
     }
@@ -91,12 +92,14 @@ fn parse_arguments(commit: Option<&str>) -> Arguments {
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// The process's arguments. If netavark has invoked heddle through its plugin link, the `netavark` subcommand is inserted.
+/// The process's arguments. If netavark has invoked heddle through its plugin link, the `netavark`
+/// subcommand is inserted.
 fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
     match argv.get(1) {
-        // Both heddle and netavark have a `setup` command; only netavark's is followed by a network namespace.
+        // Both heddle and netavark have a `setup` command; only netavark's is followed by a network
+        // namespace.
         Some(argument) if argument == "setup" && argv.get(2).is_none_or(is_flag) => {}
         Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
             argv.insert(1, "netavark".into());

@@ -25,7 +25,8 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Sends it as it is. If that is refused and it has a user's name, sends it again with the generated one.
+    /// Sends it as it is. If that is refused and it has a user's name, sends it again with the
+    /// generated one.
     pub(super) fn send(&self, client: &Client) -> Result<Value, Failure> {
         let result = self.call(client);
         if !matches!(result, Err(client::Error::Rejected { .. })) {

@@ -1,5 +1,5 @@
-//! The flags of networks, endpoints, peers, remotes and services, and their mapping to API requests. The doc
-//! comments of the fields are the `--help` text.
+//! The flags of networks, endpoints, peers, remotes and services, and their mapping to API
+//! requests. The doc comments of the fields are the `--help` text.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,8 @@ pub(super) trait Keys: Args {
     const API_PATH: &'static str;
     /// The `heddle show` topic that lists these objects.
     const LIST_TOPIC: Topic;
-    /// A request key that the API requires, and the value that the command line sends if the user gives none.
+    /// A request key that the API requires, and the value that the command line sends if the user
+    /// gives none.
     const DEFAULT_SETTING: Option<(&'static str, &'static str)> = None;
 
     /// The flags that the user gave, as the JSON body of an API request.
@@ -51,7 +52,8 @@ pub(super) struct NetworkKeys {
     /// A subnet in which heddle takes no gateway address; repeatable.
     #[arg(long, value_name = "PREFIX")]
     no_gateway: Vec<String>,
-    /// External hosts reach the targets of published ports at the endpoints' addresses. Default: false.
+    /// External hosts reach the targets of published ports at the endpoints' addresses. Default:
+    /// false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     direct_routing: Option<bool>,
     /// Like --direct-routing, for the hosts behind this device; repeatable.
@@ -60,7 +62,8 @@ pub(super) struct NetworkKeys {
     /// Packets with this firewall mark reach every port of the endpoints.
     #[arg(long, value_name = "VALUE/MASK")]
     accept_mark: Option<String>,
-    /// Docker publishes the ports of its containers, whose egress then bypasses heddle. Default: false.
+    /// Docker publishes the ports of its containers, whose egress then bypasses heddle. Default:
+    /// false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     docker_ports: Option<bool>,
     /// Give containers a default route, and restore the settings of their devices. Default: true.
@@ -75,7 +78,8 @@ pub(super) struct NetworkKeys {
     /// Encrypt all of the overlay's traffic between hosts. Default: false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encrypted: Option<bool>,
-    /// A static peer of the overlay that can have migrated guests and learned addresses; repeatable.
+    /// A static peer of the overlay that can have migrated guests and learned addresses;
+    /// repeatable.
     #[arg(long, value_name = "NAME")]
     #[serde(rename = "peers")]
     peer: Vec<String>,
@@ -107,7 +111,8 @@ pub(super) struct NetworkKeys {
     /// Endpoints can reach the gateway but not each other.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     isolated: Option<bool>,
-    /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, unfiltered, routed or isolated.
+    /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, unfiltered,
+    /// routed or isolated.
     #[arg(long, value_name = "MODE")]
     gateway_mode: Option<String>,
     /// How external hosts reach endpoints over IPv6, with the same modes.

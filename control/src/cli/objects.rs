@@ -16,7 +16,8 @@ use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Object<K: Args> {
-    /// Create an object. Prints one line on a terminal, and otherwise JSON with the defaults filled in.
+    /// Create an object. Prints one line on a terminal, and otherwise JSON with the defaults filled
+    /// in.
     #[command(visible_alias = "add")]
     Create {
         /// The object's name, which cannot be changed later.
@@ -171,7 +172,8 @@ fn submit_object(client: &Client, request: &Request<'_>, name: &str) -> Result<(
     Ok(())
 }
 
-/// A one-line confirmation of a created or updated object, with its addresses, which the daemon may have allocated.
+/// A one-line confirmation of a created or updated object, with its addresses, which the daemon may
+/// have allocated.
 fn summary(verb: &str, name: &str, object: &Value) -> String {
     let values = ["address", "vip", "subnets"].iter().flat_map(|key| match &object[key] {
         Value::Array(list) => list.as_slice(),

@@ -1,4 +1,5 @@
-//! `heddle observe` and `heddle policy`: the connection log, and what is made of it. The doc comments are the `--help` text.
+//! `heddle observe` and `heddle policy`: the connection log, and what is made of it. The doc
+//! comments are the `--help` text.
 
 use std::path::PathBuf;
 

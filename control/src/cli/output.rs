@@ -31,7 +31,8 @@ pub(super) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
     print(serde_json::to_string_pretty(value).map_err(Failure::from_error)?)
 }
 
-/// Prints the reply of a CNI or netavark plugin. Errors go to standard output too, where the runtime expects them.
+/// Prints the reply of a CNI or netavark plugin. Errors go to standard output too, where the
+/// runtime expects them.
 pub(super) fn print_reply(reply: Reply) -> Result<(), Failure> {
     match reply {
         Ok(Value::Null) => Ok(()),

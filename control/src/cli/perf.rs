@@ -42,21 +42,24 @@ pub(super) enum Perf {
     /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
     /// Runs the same topology and traffic alternately through heddle and through each baseline
-    /// available on this machine, in temporary namespaces. Takes about half an hour, or five minutes
-    /// with --quick.
+    /// available on this machine, in temporary namespaces. Takes about half an hour, or five
+    /// minutes with --quick.
     Compare(Compare),
-    /// Measure rate limits: the TCP rate under a limit, and what a flooding container costs the others.
+    /// Measure rate limits: the TCP rate under a limit, and what a flooding container costs the
+    /// others.
     ///
     /// Run it on an idle machine. It takes 5 to 15 minutes, with --quick under one.
     ///
-    /// Exit codes: 0 every median meets its target, 1 one does not. With --quick, targets are shown but not enforced.
+    /// Exit codes: 0 every median meets its target, 1 one does not. With --quick, targets are shown
+    /// but not enforced.
     Limits(Limits),
-    /// Measure how long restarts, upgrades, changes and failure detection take, each against an upper bound.
+    /// Measure how long restarts, upgrades, changes and failure detection take, each against an
+    /// upper bound.
     ///
     /// Run it on an idle machine.
     ///
-    /// Exit codes: 0 every median meets its target, 1 one does not or a measurement failed. With --quick, targets are
-    /// shown but not enforced.
+    /// Exit codes: 0 every median meets its target, 1 one does not or a measurement failed. With
+    /// --quick, targets are shown but not enforced.
     Deadlines(Deadlines),
     /// Compare two reports and list the changes that exceed the noise.
     ///
@@ -89,17 +92,21 @@ pub(super) struct Compare {
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     quick: bool,
-    /// In the tables of TCP and in apps, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
-    /// 200 pairs give a confidence interval of about 2 % on each side. The tables packets and vpp take N longer rounds.
+    /// In the tables of TCP and in apps, compare only heddle's default settings with the main
+    /// baseline, in N pairs of 50 ms. 200 pairs give a confidence interval of about 2 % on each
+    /// side. The tables packets and vpp take N longer rounds.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
-    /// In the tables packets, docker, apps and vpp, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
+    /// In the tables packets, docker, apps and vpp, measure only the rows whose name contains TEXT,
+    /// such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
     rows: Vec<String>,
-    /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: the first that this processor supports.
+    /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: the first
+    /// that this processor supports.
     #[arg(long, value_name = "NAME", value_parser = parse_crypto)]
     crypto: Option<Implementation>,
-    /// In the table esp, report instructions. Only for a guest of `qemu -icount shift=0`, whose clock counts them.
+    /// In the table esp, report instructions. Only for a guest of `qemu -icount shift=0`, whose
+    /// clock counts them.
     #[arg(long)]
     icount: bool,
     #[command(flatten)]
@@ -270,7 +277,8 @@ pub(super) fn run_deadlines(arguments: Deadlines) -> Result<(), Failure> {
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
 
-/// Implements [`pipeline::Compiler`]: compiles a configuration into the tables that a newly started daemon would have.
+/// Implements [`pipeline::Compiler`]: compiles a configuration into the tables that a newly started
+/// daemon would have.
 fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let config =
         Config::parse(text, "workload").map_err(|error| io::Error::other(error.to_string()))?;

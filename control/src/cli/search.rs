@@ -77,7 +77,8 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     arguments.output.print_report(&document, &document)
 }
 
-/// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate exceeds that ratio.
+/// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate
+/// exceeds that ratio.
 fn throughput_figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
     let workload = format!("at most {} % lost", loss_ratio * 100.0);
     let to_mpps = |quantity, per_second: f64| {

@@ -1,5 +1,5 @@
-//! The default configuration: `heddle setup` writes it to the configuration file, and `heddle run` uses it
-//! if there is none.
+//! The default configuration: `heddle setup` writes it to the configuration file, and `heddle run`
+//! uses it if there is none.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,7 +18,8 @@ use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
 const GENERATED_CONFIG_FILE: &str = "default.toml";
-/// The `[underlay]` table of the default configuration. It names no device, so that the underlay follows the swarm.
+/// The `[underlay]` table of the default configuration. It names no device, so that the underlay
+/// follows the swarm.
 const UNDERLAY_TOML: &str = "\n[underlay]\nvxlan_port = 4790\n";
 /// This directory exists only if systemd is the init system (sd_booted(3)).
 const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
@@ -35,8 +36,9 @@ pub(super) struct Options {
     pods: PodNetwork,
 }
 
-/// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is generated and kept, so that
-/// the default network's subnet stays the same. An `[underlay]` table is added later if the file lacks one.
+/// Returns the configuration file for `heddle run` without `--config`. If the host has none, a
+/// default file is generated and kept, so that the default network's subnet stays the same. An
+/// `[underlay]` table is added later if the file lacks one.
 pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     if fs::symlink_metadata(CONFIG_PATH).is_ok() {
         return Ok(CONFIG_PATH.into());
@@ -81,7 +83,8 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
-/// Writes the default configuration if the file is missing or empty, and adds what the options ask for to a file that `heddle setup` wrote.
+/// Writes the default configuration if the file is missing or empty, and adds what the options ask
+/// for to a file that `heddle setup` wrote.
 fn write_config(Options { underlay, pods }: &Options) -> Result<Config, Failure> {
     let path = Path::new(CONFIG_PATH);
     let old_config = path
@@ -119,7 +122,8 @@ fn write_config(Options { underlay, pods }: &Options) -> Result<Config, Failure>
     Ok(config)
 }
 
-/// Waits until the daemon has installed its Docker plugin, so that the user's next command can use it.
+/// Waits until the daemon has installed its Docker plugin, so that the user's next command can use
+/// it.
 fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let wait = async { timeout(PLUGIN_TIMEOUT, NodeSetup::wait_for_plugin(engine)).await };
@@ -170,8 +174,8 @@ fn name_underlay(text: String, device: &str) -> Result<String, Failure> {
     Ok(text.replacen(HEADER, &format!("{HEADER}{line}\n"), 1))
 }
 
-/// The first candidate subnet that overlaps no route. The candidates avoid the start of 10.0.0.0/8, where swarms and clusters allocate, and
-/// Docker's range from 172.17.0.0 to 192.168.255.255.
+/// The first candidate subnet that overlaps no route. The candidates avoid the start of 10.0.0.0/8,
+/// where swarms and clusters allocate, and Docker's range from 172.17.0.0 to 192.168.255.255.
 fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
     let candidates = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
     let mut subnets = candidates.map(|first| IpNet::new_assert(first.into(), 16));

@@ -11,7 +11,8 @@ use super::{Failure, print};
 
 const DROP_IN_FILE: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
 const PLUGIN_DIRECTORY: &str = "/etc/heddle/netavark";
-/// The oldest supported Podman version: older ones cannot parse `{ append = true }` in the drop-in file.
+/// The oldest supported Podman version: older ones cannot parse `{ append = true }` in the drop-in
+/// file.
 const MIN_VERSION: (u32, u32) = (4, 8);
 
 /// Writes Podman's drop-in file and links the plugin, if Podman is installed.

@@ -16,7 +16,8 @@ use crate::run::cni;
 
 const POD_NETWORK: &str = "pods";
 const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
-/// The paths at which cargo and the distribution package install `heddle-cni`, relative to the directory of `heddle`.
+/// The paths at which cargo and the distribution package install `heddle-cni`, relative to the
+/// directory of `heddle`.
 const PLUGIN_BINARIES: [&str; 2] = ["heddle-cni", "../lib/cni/heddle"];
 /// The upstream path of the plugin for host ports, and Debian's.
 const PORTMAP_PATHS: [&str; 2] = ["/opt/cni/bin/portmap", "/usr/lib/cni/portmap"];
@@ -35,7 +36,8 @@ pub(super) struct PodNetwork {
 }
 
 impl PodNetwork {
-    /// The `[[network]]` table for the pod network, as TOML; empty if `config` already has that network, or if none is requested.
+    /// The `[[network]]` table for the pod network, as TOML; empty if `config` already has that
+    /// network, or if none is requested.
     pub(super) fn toml_to_add(&self, config: &Config) -> Result<String, Failure> {
         if self.subnets.is_empty() {
             return Ok(String::new());
@@ -105,8 +107,9 @@ impl PodNetwork {
     }
 }
 
-/// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the highest of `cniVersions`, for all plugins.
-/// Host ports use `portmap`, as with flannel: its rules work with kube-proxy's.
+/// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the
+/// highest of `cniVersions`, for all plugins. Host ports use `portmap`, as with flannel: its rules
+/// work with kube-proxy's.
 fn conflist(has_status: bool) -> Value {
     let versions = ["1.0.0"].into_iter().chain(has_status.then_some(STATUS_VERSION));
     json!({
@@ -138,7 +141,8 @@ fn portmap_supports(version: &str) -> bool {
     installed.peek().is_some() && installed.all(supports)
 }
 
-/// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to this binary if that is not installed.
+/// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to this binary if
+/// that is not installed.
 fn link_binary(link: &Path) -> io::Result<()> {
     let heddle = env::current_exe()?;
     let resolve_path = |path| heddle.with_file_name(path).canonicalize().ok();

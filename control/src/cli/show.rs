@@ -134,7 +134,8 @@ fn watch(
     }
 }
 
-/// Renders one screen of `--watch`: the text cut to the terminal's size, with escapes that overwrite the previous screen.
+/// Renders one screen of `--watch`: the text cut to the terminal's size, with escapes that
+/// overwrite the previous screen.
 fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let line_count = text.lines().count();
     // Reserve a line for the title and one for the cursor.

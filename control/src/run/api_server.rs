@@ -53,14 +53,16 @@ impl ApiServer {
         if mode == ShutdownMode::Leave {
             self.daemon.borrow_mut().switch_mut().host_network.flush_conntrack();
             self.daemon.borrow_mut().flush_record_cache();
-            // Finish the packets that have left the kernel's queues. The others wait there for the next process.
+            // Finish the packets that have left the kernel's queues. The others wait there for the
+            // next process.
             self.daemon.borrow().switch().plane.pause().map_err(SwitchError::from)?;
         }
         drop((self.daemon, self.socket));
         tracing::info!("stopped");
         match socket {
             Ok(socket) if mode == ShutdownMode::Succeeded => socket.leave(),
-            // Close the API socket last: a client that waits for that may immediately start a new daemon on the same state directory.
+            // Close the API socket last: a client that waits for that may immediately start a new
+            // daemon on the same state directory.
             socket => drop(socket),
         }
         if mode == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }

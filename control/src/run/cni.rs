@@ -1,5 +1,5 @@
-//! Gives the container runtime its CNI configuration once this host can serve pods. A kubelet reports its node as
-//! ready as soon as that file exists.
+//! Gives the container runtime its CNI configuration once this host can serve pods. A kubelet
+//! reports its node as ready as soon as that file exists.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,16 +8,19 @@ use base::files::write_private;
 use daemon::{Daemon, Unready};
 use serde::Deserialize;
 
-/// The directory in which container runtimes look for CNI configurations. They use the first file in lexical order.
+/// The directory in which container runtimes look for CNI configurations. They use the first file
+/// in lexical order.
 pub(crate) const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
 pub(crate) const CONFLIST_NAME: &str = "10-heddle.conflist";
 
-/// The path of the CNI configuration list (`.conflist`) next to heddle's configuration file `config`.
+/// The path of the CNI configuration list (`.conflist`) next to heddle's configuration file
+/// `config`.
 pub(crate) fn source_conflist_path(config: &Path) -> PathBuf {
     config.with_extension("conflist")
 }
 
-/// A CNI configuration list that is installed for the container runtime once its network is ready for pods.
+/// A CNI configuration list that is installed for the container runtime once its network is ready
+/// for pods.
 pub(super) struct CniConfig {
     conflist: String,
     network: String,
@@ -42,8 +45,8 @@ impl CniConfig {
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
     }
 
-    /// Installs the CNI configuration once the network is ready. It is removed only when the host leaves the
-    /// cluster, because a runtime also needs it to delete pods.
+    /// Installs the CNI configuration once the network is ready. It is removed only when the host
+    /// leaves the cluster, because a runtime also needs it to delete pods.
     pub(super) fn reconcile(&mut self, daemon: &Daemon) {
         let readiness = daemon.check_readiness(&self.network);
         if self.last_readiness.as_ref() == Some(&readiness) {

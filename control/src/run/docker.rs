@@ -1,5 +1,5 @@
-//! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms, of CNI chains and of Podman's
-//! networks, on the control thread.
+//! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms, of CNI chains and
+//! of Podman's networks, on the control thread.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,8 @@ const SWARM_PLUGIN_DIR: &str = "swarm";
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct DockerTasks {
-    /// The plugin socket. The driver listens on a duplicate descriptor, so stopping the driver does not unlink the socket file.
+    /// The plugin socket. The driver listens on a duplicate descriptor, so stopping the driver does
+    /// not unlink the socket file.
     pub(super) plugin_socket: Option<Socket>,
     tasks: JoinSet<()>,
 }

@@ -180,7 +180,8 @@ fn timer(period: Duration) -> Interval {
     timer
 }
 
-/// Yields `first` and all messages already queued in `channel`, so that a burst causes only one table update.
+/// Yields `first` and all messages already queued in `channel`, so that a burst causes only one
+/// table update.
 fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator<Item = T> {
     iter::once(first).chain(iter::from_fn(|| channel.try_recv().ok()))
 }

@@ -73,8 +73,9 @@ const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     privileges::harden_process();
-    // Use a separate control thread: it enters containers' namespaces, which the main thread must not (see `Netns::within`). Its priority
-    // is not raised: nice values have no effect across cgroups or sessions, and with a real-time policy a long plan could starve a worker.
+    // Use a separate control thread: it enters containers' namespaces, which the main thread must
+    // not (see `Netns::within`). Its priority is not raised: nice values have no effect across
+    // cgroups or sessions, and with a real-time policy a long plan could starve a worker.
     thread::scope(|scope| {
         let builder = thread::Builder::new().stack_size(CONTROL_STACK_BYTES);
         let control = builder.spawn_scoped(scope, || run_control_thread(path, take_over));
@@ -117,8 +118,9 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     EventLoop::start(api, docker, cni, signals)?.run().await
 }
 
-/// Raises the soft limit on open files to the hard limit, since every port needs descriptors; the low default only protects programs that
-/// use select(2). Returns the new limit; `None` is unlimited.
+/// Raises the soft limit on open files to the hard limit, since every port needs descriptors; the
+/// low default only protects programs that use select(2). Returns the new limit; `None` is
+/// unlimited.
 fn raise_open_files() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
@@ -128,7 +130,8 @@ fn raise_open_files() -> Option<u64> {
 }
 
 /// Warns if the limit is too low for the worst case, in which every port uses AF_XDP in its own
-/// container: two sockets per worker, the XDP program's two maps and lock, and DNS's four descriptors with their copies in the store.
+/// container: two sockets per worker, the XDP program's two maps and lock, and DNS's four
+/// descriptors with their copies in the store.
 fn warn_of_file_limit(switch: &Switch, limit: Option<u64>) {
     let ports = switch.ports.iter().count();
     let needed = BASE_OPEN_FILES + ports * (11 + 2 * switch.plane.workers().len());

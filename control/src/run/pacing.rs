@@ -1,5 +1,5 @@
-//! Decides whether the control thread reconciles devices five times a second or, while the switch is idle,
-//! only once a second. Wake-ups are most of an idle process's CPU time.
+//! Decides whether the control thread reconciles devices five times a second or, while the switch
+//! is idle, only once a second. Wake-ups are most of an idle process's CPU time.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -21,7 +21,8 @@ const IDLE_DELAY: Duration = Duration::from_secs(3);
 pub(super) struct Pacing {
     /// Notified when the model, or the host's devices, addresses or routes change.
     pub(super) change_signal: Arc<Notify>,
-    /// When the switch will count as idle. `None` if there is no netlink monitor, in which case host changes must always be polled for.
+    /// When the switch will count as idle. `None` if there is no netlink monitor, in which case
+    /// host changes must always be polled for.
     idle_at: Option<Instant>,
 }
 
@@ -44,7 +45,8 @@ impl Pacing {
     }
 }
 
-/// Opens a netlink monitor. Its socket is duplicated as a `UdpSocket` to await readiness, because tokio has no netlink socket type.
+/// Opens a netlink monitor. Its socket is duplicated as a `UdpSocket` to await readiness, because
+/// tokio has no netlink socket type.
 fn open_monitor() -> Option<(Monitor, UdpSocket)> {
     let monitor = Monitor::open().ok()?;
     let socket = std::net::UdpSocket::from(monitor.as_fd().try_clone_to_owned().ok()?);
@@ -57,11 +59,13 @@ async fn watch_host(mut monitor: Monitor, socket: UdpSocket, changes: Arc<Notify
         events if events.is_empty() => Err(io::ErrorKind::WouldBlock.into()),
         events => Ok(events),
     };
-    // An overflow of the socket's buffer is reported as error readiness. The loop ends only when the runtime shuts down.
+    // An overflow of the socket's buffer is reported as error readiness. The loop ends only when
+    // the runtime shuts down.
     while let Ok(mut events) =
         socket.async_io(Interest::READABLE | Interest::ERROR, &mut take_events).await
     {
-        // Neighbour (ARP and ND) events are too frequent to count as changes. Ports that depend on neighbours are polled instead.
+        // Neighbour (ARP and ND) events are too frequent to count as changes. Ports that depend on
+        // neighbours are polled instead.
         if let RouteEvents::Of(changes) = &mut events {
             changes.neighbors.clear();
         }

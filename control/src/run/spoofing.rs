@@ -6,7 +6,8 @@ use daemon::Daemon;
 use doctor::SpoofingEndpoint;
 use plugins::docker::container_names;
 
-/// Logs endpoints whose packets anti-spoofing has begun to drop. A separate task does this, as it asks Docker for container names.
+/// Logs endpoints whose packets anti-spoofing has begun to drop. A separate task does this, as it
+/// asks Docker for container names.
 pub(super) fn log_spoofing(daemon: &mut Daemon) {
     let endpoints = daemon.switch_mut().spoofing.take_unreported();
     if endpoints.is_empty() {

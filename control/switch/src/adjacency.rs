@@ -21,7 +21,8 @@ use crate::sa::installed::{StaticSas, vector_at, wrap};
 use crate::sa::negotiated::NegotiatedSas;
 use crate::sa::static_keys::StaticSa;
 
-/// The next hops, path MTUs and SAs of all peers. In the default state, tunnels use kernel sockets, so no next hops are needed.
+/// The next hops, path MTUs and SAs of all peers. In the default state, tunnels use kernel sockets,
+/// so no next hops are needed.
 #[derive(Debug, Clone, Default)]
 pub struct PeerPaths {
     /// Next hops by peer, if heddle writes the outer Ethernet header itself.
@@ -32,7 +33,8 @@ pub struct PeerPaths {
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
-    /// The networks that the host routes through the shared link, although they have a TAP of their own.
+    /// The networks that the host routes through the shared link, although they have a TAP of their
+    /// own.
     pub(crate) shared_link_networks: Arc<BTreeSet<String>>,
     /// The VNIs of the networks in which the records of some peer are still awaited.
     pub(crate) incomplete_vnis: BTreeSet<u32>,
@@ -41,13 +43,15 @@ pub struct PeerPaths {
     pub(crate) links: LinkStates,
     /// The addresses of the host's devices, for access rules.
     pub(crate) host_addresses: Vec<std::net::IpAddr>,
-    /// The resolved addresses and the log writer of each endpoint that has rules or is observed, by name.
+    /// The resolved addresses and the log writer of each endpoint that has rules or is observed, by
+    /// name.
     pub(crate) bindings: BTreeMap<String, pipelines::tables::policy::Binding>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated_sas: BTreeMap<PortId, NegotiatedSas>,
-    /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with those keys are installed.
+    /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with
+    /// those keys are installed.
     inherited_ivs: InitialIvs,
 }
 
@@ -78,12 +82,14 @@ pub enum Rerouted {
 }
 
 impl PeerPaths {
-    /// Switches from kernel routing to next hops that heddle resolves itself, and clears the known next hops.
+    /// Switches from kernel routing to next hops that heddle resolves itself, and clears the known
+    /// next hops.
     pub fn use_own_next_hops(&mut self) {
         self.peer_routes = Some(BTreeMap::new());
     }
 
-    /// Discards the resolved next hops, because tunnels now use kernel sockets. Returns whether next hops were in use before.
+    /// Discards the resolved next hops, because tunnels now use kernel sockets. Returns whether
+    /// next hops were in use before.
     pub fn use_kernel_routing(&mut self) -> bool {
         self.peer_routes.take().is_some()
     }
@@ -146,12 +152,14 @@ impl PeerPaths {
         HostRoutes { routed: &self.host_routes, shared: &self.shared_link_networks }
     }
 
-    /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer packets.
+    /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer
+    /// packets.
     pub fn uses_kernel_routing(&self) -> bool {
         self.peer_routes.is_none()
     }
 
-    /// Records a peer's next hops. Does nothing while the underlay uses kernel sockets, which do their own routing.
+    /// Records a peer's next hops. Does nothing while the underlay uses kernel sockets, which do
+    /// their own routing.
     pub fn set(&mut self, peer: PortId, route: PeerRoute) {
         if let Some(hops) = &mut self.peer_routes {
             hops.insert(peer, route);
@@ -204,8 +212,9 @@ impl PeerPaths {
         Rerouted::Peers(by_peer.into_keys().collect())
     }
 
-    /// Makes static keys reuse the initial IVs of the old process in a hot restart. Pass only the IVs of SAs whose sequence numbers are
-    /// [taken over](SaEnd::take_over): any other SA would repeat an IV. Call [`discard_inherited_ivs`](Self::discard_inherited_ivs) afterwards.
+    /// Makes static keys reuse the initial IVs of the old process in a hot restart. Pass only the
+    /// IVs of SAs whose sequence numbers are [taken over](SaEnd::take_over): any other SA would
+    /// repeat an IV. Call [`discard_inherited_ivs`](Self::discard_inherited_ivs) afterwards.
     pub fn inherit_ivs(&mut self, inherited_ivs: InitialIvs) {
         self.inherited_ivs = inherited_ivs;
     }

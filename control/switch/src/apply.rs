@@ -1,4 +1,5 @@
-//! Applies a plan to devices and forwarding tables. A removal updates the tables before the devices; an addition does the reverse.
+//! Applies a plan to devices and forwarding tables. A removal updates the tables before the
+//! devices; an addition does the reverse.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -31,7 +32,8 @@ impl Switch {
         let is_first_plan = !std::mem::replace(&mut self.has_applied_plan, true);
         let prepared_access = self.prepare_access(&changes, next.model());
         if is_first_plan {
-            // Queries are waiting already, and the DNS thread can open its listeners while this thread opens the devices.
+            // Queries are waiting already, and the DNS thread can open its listeners while this
+            // thread opens the devices.
             self.plane.dns_server().follow(changes.clone(), next.model());
         }
         let affects_ports = affects_ports(&changes);
@@ -172,7 +174,8 @@ impl Switch {
             }
             Change::EndpointChanged { old, new } => {
                 self.ports.put_endpoint(&self.plane, &self.alias_prefix, model, new)?;
-                // Not at an arrival: the flush is deferred, and would remove the addresses of the guest's first frames.
+                // Not at an arrival: the flush is deferred, and would remove the addresses of the
+                // guest's first frames.
                 if old.mac != new.mac && model.is_standby(&new.spec.name) {
                     self.plane.mac_table.schedule_flush(new.id);
                 }
@@ -232,13 +235,14 @@ impl Switch {
     }
 }
 
-/// Whether the changes can affect ports. Changes of remote endpoints and services cannot: if one affects a peer, the plan also contains a
-/// change of that peer.
+/// Whether the changes can affect ports. Changes of remote endpoints and services cannot: if one
+/// affects a peer, the plan also contains a change of that peer.
 fn affects_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.concerns_remote() && !change.concerns_service())
 }
 
-/// Whether a network begins or ceases to [identify](Model::identifies_clients) the clients of its published ports.
+/// Whether a network begins or ceases to [identify](Model::identifies_clients) the clients of its
+/// published ports.
 fn changes_client_nat(old: &Model, new: &Model) -> bool {
     let mut networks = new.networks.values().filter(|network| network.publishes);
     networks.any(|network| old.identifies_clients(network.id) != new.identifies_clients(network.id))

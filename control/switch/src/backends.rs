@@ -1,5 +1,5 @@
-//! Health checking of service backends: selects the local backends to check, and marks backends up or down from local check results and
-//! from the failures that peers report.
+//! Health checking of service backends: selects the local backends to check, and marks backends up
+//! or down from local check results and from the failures that peers report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ pub(crate) struct BackendHealth {
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     /// For each service, the host stack port from which its health checks are sent.
     check_ports: BTreeMap<String, PortId>,
-    /// The services that are about to be removed. Their backends stay out of service whatever the checks report.
+    /// The services that are about to be removed. Their backends stay out of service whatever the
+    /// checks report.
     pub(crate) closed: BTreeSet<String>,
 }
 
@@ -42,12 +43,14 @@ impl Switch {
         self.health.results.tell(service, backend, finding);
     }
 
-    /// A signal that is notified when new health check results are waiting for [`Switch::apply_health_checks`].
+    /// A signal that is notified when new health check results are waiting for
+    /// [`Switch::apply_health_checks`].
     pub fn health_signal(&self) -> Arc<Notify> {
         self.health.results.news()
     }
 
-    /// Processes new health check results, and marks backends up or down. Returns whether any backend's status changed.
+    /// Processes new health check results, and marks backends up or down. Returns whether any
+    /// backend's status changed.
     pub fn apply_health_checks(&mut self) -> Result<bool, SwitchError> {
         let plan = self.health.take_results(&self.inventory);
         let has_changed = plan.is_some();
@@ -65,7 +68,8 @@ impl Switch {
         failures.collect()
     }
 
-    /// Takes the backends that were failing before a hot restart out of service, until a health check succeeds.
+    /// Takes the backends that were failing before a hot restart out of service, until a health
+    /// check succeeds.
     pub fn restore_failing_backends(
         &mut self,
         failing: &BTreeSet<(String, String)>,
@@ -78,7 +82,8 @@ impl Switch {
         self.apply_plan_if_any(plan)
     }
 
-    /// Stores the failing backends that each peer reports. A report applies only to the backends on that peer.
+    /// Stores the failing backends that each peer reports. A report applies only to the backends on
+    /// that peer.
     pub fn set_remote_failures(
         &mut self,
         failing: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
@@ -226,8 +231,8 @@ fn targets(model: &Model, service: &Service) -> Vec<(Target, bool)> {
     targets.collect()
 }
 
-/// The health check target of a backend; `None` if the service has no check, the backend is remote, or
-/// its subnet has no gateway to check it from.
+/// The health check target of a backend; `None` if the service has no check, the backend is remote,
+/// or its subnet has no gateway to check it from.
 fn check_target(model: &Model, service: &Service, backend: &BackendTarget) -> Option<Target> {
     let health_spec = service.spec.health.as_ref()?;
     let protocol = if health_spec.check == Check::Udp { protocol::UDP } else { protocol::TCP };

@@ -38,11 +38,12 @@ pub use services::NextServices;
 pub(crate) use services::{close_lost_ports, loses_ports};
 pub use snooping::apply as listen;
 
-/// The number of per-sender rate limiters for packets to a gateway. Ports are assigned to them by port number, so several ports may share
-/// one [`SENDER_LIMIT`].
+/// The number of per-sender rate limiters for packets to a gateway. Ports are assigned to them by
+/// port number, so several ports may share one [`SENDER_LIMIT`].
 const SENDER_BUCKETS: usize = 512;
 
-/// A LAN may send as many messages to the control plane as this many endpoints, since it has other hosts and a DHCP server.
+/// A LAN may send as many messages to the control plane as this many endpoints, since it has other
+/// hosts and a DHCP server.
 const LAN_MESSAGE_SHARES: usize = 8;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
@@ -129,8 +130,9 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     tables
 }
 
-/// Compiles tables for simulating packets, given the model and its published tables `live`. The result shares only read-only state with
-/// `live`. `paths` must be a [copy with dummy keys](PeerPaths::for_dry_run).
+/// Compiles tables for simulating packets, given the model and its published tables `live`. The
+/// result shares only read-only state with `live`. `paths` must be a [copy with dummy
+/// keys](PeerPaths::for_dry_run).
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
     tables.groups = live.groups.clone();
@@ -191,7 +193,8 @@ fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Updates an uplink's table rows. Its VLAN segments belong to the uplink, not to a network, so unused ones are removed here.
+/// Updates an uplink's table rows. Its VLAN segments belong to the uplink, not to a network, so
+/// unused ones are removed here.
 fn change_uplink(tables: &mut Tables, old: &Uplink, new: &Uplink) {
     for segment in old.ageing.keys().filter(|segment| !new.ageing.contains_key(segment)) {
         *tables.segments.row_mut(segment.index()) = Segment::default();
@@ -206,7 +209,8 @@ fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Writes a network's segment row and host stack port. A trunk network has neither, since its parent owns the segments.
+/// Writes a network's segment row and host stack port. A trunk network has neither, since its
+/// parent owns the segments.
 fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
     if network.trunk.is_some() {
         return;
@@ -240,7 +244,8 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
     };
 }
 
-/// Removes a network's table rows. A VLAN segment is kept, since its parent device and other networks still use it.
+/// Removes a network's table rows. A VLAN segment is kept, since its parent device and other
+/// networks still use it.
 fn remove_network(tables: &mut Tables, network: &Network) {
     if network.trunk.is_some() {
         return;
@@ -291,7 +296,8 @@ fn to_seconds(interval: Interval) -> u32 {
     u32::try_from(interval.duration().as_secs()).unwrap_or(u32::MAX)
 }
 
-/// The port table row of an uplink. It has no limit on learned MAC addresses, since a whole LAN is behind it.
+/// The port table row of an uplink. It has no limit on learned MAC addresses, since a whole LAN is
+/// behind it.
 fn uplink_row(uplink: &Uplink) -> Port {
     Port {
         role: Role::Trunk(Arc::clone(&uplink.trunk)),
@@ -319,7 +325,8 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
         mtu: spec.mtu,
         vlan: network.vlan,
         identity: spec.anti_spoof.then(|| Arc::new(identity())),
-        // No MAC learning on heddle's TAP to the host: it has one known MAC address, and learned entries would need ageing.
+        // No MAC learning on heddle's TAP to the host: it has one known MAC address, and learned
+        // entries would need ageing.
         learns: !spec.anti_spoof && spec.name != OUTSIDE,
         bars: if spec.isolated { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: spec.mac_limit,
@@ -329,7 +336,8 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     }
 }
 
-/// The table row of the TAP that connects a network to the host. Like an uplink, it learns the MAC addresses behind a Linux bridge.
+/// The table row of the TAP that connects a network to the host. Like an uplink, it learns the MAC
+/// addresses behind a Linux bridge.
 fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
     Port {
         identity: None,
@@ -369,7 +377,8 @@ fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 }
 
 /// Updates a network's table rows. It also rewrites the rows of the network's endpoints, which copy
-/// its settings, and the rows of its peers, which copy its VNI, encryption flag and limit of learned addresses.
+/// its settings, and the rows of its peers, which copy its VNI, encryption flag and limit of
+/// learned addresses.
 fn change_network(
     tables: &mut Tables,
     model: &Model,

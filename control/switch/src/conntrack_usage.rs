@@ -15,13 +15,16 @@ use pipelines::tables::conntrack::{self, Connection};
 use crate::SwitchError;
 use crate::plane::{Plane, Port, Ports};
 
-/// A client may use at most 1/`QUOTA_DIVISOR` of the conntrack table, and a port the same share of the ACL flow table.
+/// A client may use at most 1/`QUOTA_DIVISOR` of the conntrack table, and a port the same share of
+/// the ACL flow table.
 const QUOTA_DIVISOR: usize = 4;
 
-/// The results of the last conntrack scan. The table is large, so it is scanned again only if the results may have changed.
+/// The results of the last conntrack scan. The table is large, so it is scanned again only if the
+/// results may have changed.
 #[derive(Default)]
 pub(crate) struct ConntrackUsage {
-    /// As of the last recount: whether backends had any connections, and the total number of conntrack entries ever created.
+    /// As of the last recount: whether backends had any connections, and the total number of
+    /// conntrack entries ever created.
     last_recount: (bool, u64),
     top_client: TopTalker,
     /// Tracks the largest number of ACL flows that any one port has.
@@ -37,7 +40,8 @@ struct TopTalker {
 }
 
 impl TopTalker {
-    /// The clients or ports (as extracted by `key`) that exceed their quota, sorted. `None` if too few entries were created to need a scan.
+    /// The clients or ports (as extracted by `key`) that exceed their quota, sorted. `None` if too
+    /// few entries were created to need a scan.
     fn over_quota<K: Copy + Ord + Hash>(
         &mut self,
         table: &conntrack::Table,
@@ -46,7 +50,8 @@ impl TopTalker {
         key: impl Fn(&Connection) -> K,
     ) -> Option<Vec<K>> {
         let quota = (table.capacity() / QUOTA_DIVISOR) as u64;
-        // Skip the scan if the quota cannot be reached even if the top talker has created all new entries.
+        // Skip the scan if the quota cannot be reached even if the top talker has created all new
+        // entries.
         if self.max_entries + created_total.saturating_sub(self.created_total) < quota {
             return None;
         }
@@ -63,7 +68,8 @@ impl TopTalker {
 }
 
 impl ConntrackUsage {
-    /// Recounts the connections of backends with `balance = "least_connections"`, since workers only increment these counts.
+    /// Recounts the connections of backends with `balance = "least_connections"`, since workers
+    /// only increment these counts.
     pub(crate) fn recount(&mut self, plane: &Plane, model: &Model) {
         let [created, _] = plane.entries_created();
         if self.last_recount != (false, created) {
@@ -113,8 +119,8 @@ impl ConntrackUsage {
     }
 }
 
-/// Sets the connection counts of backends with `balance = "least_connections"`. Returns whether the table has
-/// any connections, or `None` if there is no such service.
+/// Sets the connection counts of backends with `balance = "least_connections"`. Returns whether the
+/// table has any connections, or `None` if there is no such service.
 pub fn recount_backends(
     model: &Model,
     tables: &Tables,

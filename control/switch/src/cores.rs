@@ -11,7 +11,8 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use crate::plane::Plane;
 use crate::underlay_choice::choose;
 
-/// The minimum CPU count at which workers are pinned. With fewer CPUs, containers would have to compete with a pinned worker for its CPU.
+/// The minimum CPU count at which workers are pinned. With fewer CPUs, containers would have to
+/// compete with a pinned worker for its CPU.
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
 
@@ -36,7 +37,8 @@ pub(crate) fn choose_cpus(config: &Config) -> Vec<Option<usize>> {
     choose_automatically(sysfs, cpu_count, &allowed_cpus(), nic_node)
 }
 
-/// The CPU that each worker is pinned to now. The kernel refuses a `requested` one outside the cpuset, and unpins a worker whose CPU leaves it.
+/// The CPU that each worker is pinned to now. The kernel refuses a `requested` one outside the
+/// cpuset, and unpins a worker whose CPU leaves it.
 pub(crate) fn pinned_cpus(
     plane: &Plane,
     requested: &[Option<usize>],
@@ -71,8 +73,9 @@ fn allowed_cpus() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect()
 }
 
-/// Chooses one worker per two CPUs, which leaves the rest to the containers. Each worker gets its own performance core, on NUMA node `node` if
-/// `allowed` has CPUs there, so fewer cores mean fewer workers. It takes the highest cores, since kernel housekeeping prefers the lowest.
+/// Chooses one worker per two CPUs, which leaves the rest to the containers. Each worker gets its
+/// own performance core, on NUMA node `node` if `allowed` has CPUs there, so fewer cores mean fewer
+/// workers. It takes the highest cores, since kernel housekeeping prefers the lowest.
 fn choose_automatically(
     sysfs: &Path,
     cpu_count: usize,
@@ -100,7 +103,8 @@ fn choose_automatically(
 
 /// Those of `allowed` that are not efficiency cores; all of them if they are alike.
 fn performance_cpus(sysfs: &Path, allowed: &[usize]) -> Vec<usize> {
-    // Intel's hybrid processors list their efficiency cores at the PMU. Others have a capacity for each CPU, relative to 1024.
+    // Intel's hybrid processors list their efficiency cores at the PMU. Others have a capacity for
+    // each CPU, relative to 1024.
     let atom_cpus = fs::read_to_string(sysfs.join("devices/cpu_atom/cpus")).unwrap_or_default();
     let capacity = |cpu: &usize| -> u32 {
         if is_in_cpu_list(&atom_cpus, *cpu) {
@@ -124,9 +128,11 @@ fn is_in_cpu_list(list: &str, cpu: usize) -> bool {
     list.trim().split(',').filter_map(parse_range).any(|range| range.contains(&cpu))
 }
 
-/// The NUMA node of the network device at this sysfs path. A bond, bridge or VLAN device uses the first node found among its lower devices.
+/// The NUMA node of the network device at this sysfs path. A bond, bridge or VLAN device uses the
+/// first node found among its lower devices.
 fn numa_node(device: &Path) -> Option<u32> {
-    // sysfs reports -1 if there is no NUMA node. For a virtio device, the node is that of its parent PCI device.
+    // sysfs reports -1 if there is no NUMA node. For a virtio device, the node is that of its
+    // parent PCI device.
     let read_node = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
     read_node("device/numa_node").or_else(|| read_node("device/../numa_node")).or_else(|| {
         let entries = fs::read_dir(device).ok()?.flatten();
@@ -149,7 +155,8 @@ mod tests {
 
     #[test]
     fn workers_get_distinct_physical_cores_on_the_nic_numa_node() {
-        // Build a fake sysfs with two NUMA nodes of four cores each. CPUs n and n + 8 are hyperthreads of one core.
+        // Build a fake sysfs with two NUMA nodes of four cores each. CPUs n and n + 8 are
+        // hyperthreads of one core.
         let sysfs = tempfile::tempdir().unwrap();
         for cpu in 0..16 {
             let directory = sysfs.path().join(format!("devices/system/cpu/cpu{cpu}"));

@@ -24,7 +24,8 @@ const MAX_WARNINGS: u32 = 10;
 #[derive(Debug, Default)]
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
-    /// For each (worker, log slot): the MAC address, port and event count that were last read from it.
+    /// For each (worker, log slot): the MAC address, port and event count that were last read from
+    /// it.
     slot_cursors: HashMap<(usize, usize), ((Key, PortId), u64)>,
     warnings: Warnings,
 }
@@ -71,7 +72,8 @@ pub enum MacLocation {
 #[derive(Debug, Default)]
 struct Warnings {
     last_warned: HashMap<Key, Tick>,
-    /// The start of the current rate limit interval. The next two fields count the warnings in that interval.
+    /// The start of the current rate limit interval. The next two fields count the warnings in that
+    /// interval.
     interval_start: Tick,
     logged_count: u32,
     suppressed_count: u32,
@@ -106,7 +108,8 @@ impl Duplicates {
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
         let key = (record.sighting.key, record.sighting.seen_at);
         let old_count = match self.slot_cursors.insert(from, (key, record.count)) {
-            // A count below the previous one means that the log slot was reused since the last read.
+            // A count below the previous one means that the log slot was reused since the last
+            // read.
             Some((old_key, count)) if old_key == key && count <= record.count => count,
             _ => 0,
         };
@@ -120,7 +123,8 @@ impl Duplicates {
             && row.last.age(record.last) == 0
             && row.last != record.last
         {
-            // The row already holds a more recent event from another worker, so only add to the count.
+            // The row already holds a more recent event from another worker, so only add to the
+            // count.
             row.count += new_events;
             return;
         }

@@ -24,7 +24,8 @@ impl Switch {
         self.peers.paths.inherit_ivs(ivs.collect());
     }
 
-    /// Discards the IVs inherited from the old process, so that static keys installed later start with a fresh IV.
+    /// Discards the IVs inherited from the old process, so that static keys installed later start
+    /// with a fresh IV.
     pub fn discard_inherited_ivs(&mut self) {
         self.peers.paths.discard_inherited_ivs();
     }

@@ -19,8 +19,8 @@ pub struct Health {
 }
 
 impl Switch {
-    /// The result of this host's check of a backend, or else the failure that the backend's own host
-    /// reports. Hosts report failures only, so this is `None` for a healthy remote backend.
+    /// The result of this host's check of a backend, or else the failure that the backend's own
+    /// host reports. Hosts report failures only, so this is `None` for a healthy remote backend.
     pub fn backend_health(
         &self,
         service: &Service,

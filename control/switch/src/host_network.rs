@@ -29,19 +29,23 @@ pub use crate::released::{planned, planned_with_networks};
 use crate::{Switch, SwitchError, compile};
 pub use networks::may_have_backends;
 
-/// How often to check whether published ports that still have kernel connections can be redirected to AF_XDP.
+/// How often to check whether published ports that still have kernel connections can be redirected
+/// to AF_XDP.
 const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of the host's kernel that egress NAT and published ports need.
 #[derive(Debug, Default)]
 pub struct HostNetwork {
-    /// The `[outside]` section of the configuration. A new value takes effect when the next plan is applied.
+    /// The `[outside]` section of the configuration. A new value takes effect when the next plan is
+    /// applied.
     pub settings: Outside,
-    /// `host.route_swarm_subnets`. Once a plan is applied, change it with [`Switch::route_swarm_subnets`].
+    /// `host.route_swarm_subnets`. Once a plan is applied, change it with
+    /// [`Switch::route_swarm_subnets`].
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`. A new value takes effect when the host's rules are applied next.
     pub last_drop_is_policy: bool,
-    /// Whether the previous process's rules stay in place, if it left any: see [`Switch::keep_host_rules`].
+    /// Whether the previous process's rules stay in place, if it left any: see
+    /// [`Switch::keep_host_rules`].
     pub(crate) keeps_previous_rules: bool,
     pub(crate) host: Host,
     /// Which of heddle's devices were open at the last update, to detect changes.
@@ -95,7 +99,8 @@ impl HostNetwork {
         self.host.flush_conntrack();
     }
 
-    /// Whether the kernel's conntrack entries of an address's previous owner are still being deleted.
+    /// Whether the kernel's conntrack entries of an address's previous owner are still being
+    /// deleted.
     pub fn is_releasing(&mut self, address: IpAddr) -> bool {
         self.host.is_releasing(address)
     }
@@ -116,7 +121,8 @@ impl HostNetwork {
         }
     }
 
-    /// Tells the conntrack cleanup which addresses endpoints have released, and then which addresses they are about to use.
+    /// Tells the conntrack cleanup which addresses endpoints have released, and then which
+    /// addresses they are about to use.
     fn record_addresses(&mut self, changes: &[Change]) {
         for change in changes {
             let (old, kept) = match change {
@@ -178,7 +184,8 @@ pub(crate) struct HostUpdater<'a> {
     plane: &'a mut Plane,
     ports: &'a mut Ports,
     paths: &'a mut PeerPaths,
-    /// The current model. While a plan is being applied, this is still the model from before the plan.
+    /// The current model. While a plan is being applied, this is still the model from before the
+    /// plan.
     model: &'a Model,
 }
 
@@ -186,7 +193,8 @@ impl HostUpdater<'_> {
     /// Updates the host before the new forwarding tables are published. Routes are chosen first, so
     /// that after a restart heddle does not apply its own SNAT to an existing routed connection.
     pub(crate) fn begin_change(&mut self, changes: &[Change], model: &Model) {
-        // Record released addresses before routes change: an address needs conntrack clean-up only if the host routed its network.
+        // Record released addresses before routes change: an address needs conntrack clean-up only
+        // if the host routed its network.
         self.host_network.record_addresses(changes);
         self.host_network.update_shared_networks(changes, model);
         if changes.iter().any(affects_routes) {
@@ -204,7 +212,8 @@ impl HostUpdater<'_> {
         }
     }
 
-    /// Deletes the kernel's conntrack entries for addresses that move to another endpoint, before the tables refer to that endpoint.
+    /// Deletes the kernel's conntrack entries for addresses that move to another endpoint, before
+    /// the tables refer to that endpoint.
     pub(crate) fn flush_reassigned(&mut self, added: &[Change]) {
         let host = &mut self.host_network.host;
         // At startup, a newly created device may replace an endpoint that was removed while heddle
@@ -293,7 +302,8 @@ impl HostUpdater<'_> {
     /// Returns whether the set of routed subnets has changed.
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
-        // Include the previous model's networks, because the devices of removed networks still exist at this point.
+        // Include the previous model's networks, because the devices of removed networks still
+        // exist at this point.
         let all_networks = self.model.networks.values().chain(model.networks.values());
         host.set_bridges(
             all_networks.map(|network| networks::device_name(settings, &network.spec)).collect(),
@@ -308,10 +318,12 @@ impl HostUpdater<'_> {
         has_changed
     }
 
-    /// Chooses the published ports that XDP redirects to AF_XDP. A port is added only once no conntrack entry uses it as a source port,
-    /// because the XDP program cannot tell replies on such a connection from new clients.
+    /// Chooses the published ports that XDP redirects to AF_XDP. A port is added only once no
+    /// conntrack entry uses it as a source port, because the XDP program cannot tell replies on
+    /// such a connection from new clients.
     fn choose_xdp_ports(&mut self, model: &Model) {
-        // Redirected ports bypass the host's firewall, so redirect them only if direct server return requires it.
+        // Redirected ports bypass the host's firewall, so redirect them only if direct server
+        // return requires it.
         let needs_dsr = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
             self.ports.reservations.wildcard_ports().filter(|_| needs_dsr).collect();
@@ -360,7 +372,8 @@ fn desired_setup(
     Some(setup)
 }
 
-/// The setup that `model` would get on a host without conflicting routes. The chosen routes are added to `paths`.
+/// The setup that `model` would get on a host without conflicting routes. The chosen routes are
+/// added to `paths`.
 pub fn predict_setup(model: &Model, paths: &mut PeerPaths) -> Option<HostSetup> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peer_ips(model)).routed;

@@ -1,4 +1,5 @@
-//! A view of the host's routes into networks, shared by the table compiler and the code that configures the host's kernel.
+//! A view of the host's routes into networks, shared by the table compiler and the code that
+//! configures the host's kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,8 +1,9 @@
-//! Keeps the frames of ports of kind `device` from the kernel's stack, where they would bypass anti-spoofing and ACLs.
+//! Keeps the frames of ports of kind `device` from the kernel's stack, where they would bypass
+//! anti-spoofing and ACLs.
 //!
-//! A tc filter on each device discards every frame after heddle's sockets have seen it. nftables drops IP and ARP packets by device name,
-//! which covers a device that is created while heddle is down. Both stay until the port is removed. A device that the host uses itself
-//! gets neither.
+//! A tc filter on each device discards every frame after heddle's sockets have seen it. nftables
+//! drops IP and ARP packets by device name, which covers a device that is created while heddle is
+//! down. Both stay until the port is removed. A device that the host uses itself gets neither.
 
 mod host_use;
 mod namespace;
@@ -57,7 +58,8 @@ pub(crate) struct Isolation {
 }
 
 impl Isolation {
-    /// Reads which devices an earlier process has isolated. Nothing changes until [`Self::reconcile`].
+    /// Reads which devices an earlier process has isolated. Nothing changes until
+    /// [`Self::reconcile`].
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
         let hash = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default();
         // The other tc filters of an instance have handles that are not multiples of 8.
@@ -97,7 +99,8 @@ impl Isolation {
         self.is_outdated
     }
 
-    /// Updates the kernel. `events` are those of the host's namespace; the others are not monitored, so they are always checked.
+    /// Updates the kernel. `events` are those of the host's namespace; the others are not
+    /// monitored, so they are always checked.
     pub(crate) fn reconcile(&mut self, events: &LinkEvents, firewall: Firewall) {
         let is_outdated = std::mem::take(&mut self.is_outdated);
         for (path, namespace) in &mut self.namespaces {

@@ -1,6 +1,7 @@
-//! The running switch: holds the inventory and the data plane, and applies planned changes to devices
-//! and tables in a safe order. The daemon owns the [`Switch`] on the control thread. [`plane`] starts
-//! the other threads: the workers, the host stack, DNS and the proxy for published ports.
+//! The running switch: holds the inventory and the data plane, and applies planned changes to
+//! devices and tables in a safe order. The daemon owns the [`Switch`] on the control thread.
+//! [`plane`] starts the other threads: the workers, the host stack, DNS and the proxy for published
+//! ports.
 //!
 //! | module | contents |
 //! |---|---|
@@ -23,7 +24,8 @@
 //! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -98,7 +100,8 @@ pub struct Switch {
     pub plane: Plane,
     /// The ports with a device.
     pub ports: Ports,
-    /// The static SAs of the configuration file. A new value takes effect when the next plan is applied.
+    /// The static SAs of the configuration file. A new value takes effect when the next plan is
+    /// applied.
     #[doc(alias = "static_sas")]
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.

@@ -1,4 +1,5 @@
-//! Publishes what is behind the ports: which devices are cards, absent or part of a loop, and which peers belong to the cluster.
+//! Publishes what is behind the ports: which devices are cards, absent or part of a loop, and which
+//! peers belong to the cluster.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use crate::plane::{Device, Owner, Port};
 use crate::{Switch, SwitchError, compile};
 
 impl Switch {
-    /// Names the peers that are members of this host's cluster. MAC addresses are learned from those in every network without anti-spoofing.
+    /// Names the peers that are members of this host's cluster. MAC addresses are learned from
+    /// those in every network without anti-spoofing.
     pub fn set_cluster_peers(&mut self, names: BTreeSet<String>) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         let changed = self.peers.paths.cluster_peers.symmetric_difference(&names);
@@ -56,8 +58,8 @@ impl Switch {
     }
 }
 
-/// The state of a port of kind `device`. It counts as a card if it is hardware or a device above that. A veth counts only if the port
-/// has no addresses, since it may lead to a container.
+/// The state of a port of kind `device`. It counts as a card if it is hardware or a device above
+/// that. A veth counts only if the port has no addresses, since it may lead to a container.
 fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkState> {
     let config::Device::Existing { netns, .. } = &endpoint.spec.device else { return None };
     if model.guest(&endpoint.spec.name).is_some() {

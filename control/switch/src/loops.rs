@@ -1,9 +1,11 @@
 //! Finds bridging loops through this host, and blocks one port of each.
 //!
-//! Once a second, a probe leaves by each card that shares a network with another, and by each port on which a MAC address flaps. A probe
-//! that returns by another port shows a loop. A blocked port still passes probes, so it opens again when the loop is gone.
+//! Once a second, a probe leaves by each card that shares a network with another, and by each port
+//! on which a MAC address flaps. A probe that returns by another port shows a loop. A blocked port
+//! still passes probes, so it opens again when the loop is gone.
 //!
-//! A loop can pass several heddle hosts. Each passes on only the probes of hosts with a higher random number, so exactly one blocks a port.
+//! A loop can pass several heddle hosts. Each passes on only the probes of hosts with a higher
+//! random number, so exactly one blocks a port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -90,7 +92,8 @@ impl Loops {
         plane.send_from_host_stack(probes.collect());
     }
 
-    /// Handles a probe that has arrived on the port `from`. Returns whether a port is newly blocked.
+    /// Handles a probe that has arrived on the port `from`. Returns whether a port is newly
+    /// blocked.
     pub(crate) fn receive(
         &mut self,
         plane: &Plane,

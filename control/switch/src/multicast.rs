@@ -20,8 +20,8 @@ impl Switch {
         &self.snooper
     }
 
-    /// Processes received IGMP and MLD messages and expired timers. Returns whether more messages may
-    /// be waiting.
+    /// Processes received IGMP and MLD messages and expired timers. Returns whether more messages
+    /// may be waiting.
     pub fn process_multicast_events(&mut self) -> Result<bool, SwitchError> {
         let now = Duration::from(self.plane.now());
         let mut message_count = 0;

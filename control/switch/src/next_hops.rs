@@ -35,7 +35,8 @@ impl NextHopTracker {
         model: &Model,
         paths: &mut PeerPaths,
     ) -> Rerouted {
-        // Also resolve next hops while the underlay switches between UDP sockets and AF_XDP: both accept complete outer headers.
+        // Also resolve next hops while the underlay switches between UDP sockets and AF_XDP: both
+        // accept complete outer headers.
         let needs_next_hops = |port: &&Port| {
             port.uses_af_xdp() || port.has_pending_io_change() || port.has_xdp_unreachable_peer()
         };
@@ -75,7 +76,8 @@ impl NextHopTracker {
         if is_reset { Rerouted::All } else { Rerouted::Peers(peers) }
     }
 
-    /// Describes a peer that UDP sockets can reach but AF_XDP cannot, with the reason. Always `None` unless `io = "auto"`.
+    /// Describes a peer that UDP sockets can reach but AF_XDP cannot, with the reason. Always
+    /// `None` unless `io = "auto"`.
     pub(crate) fn xdp_unreachable_peer(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
         let (id, reason) = self.xdp_unreachable.first_key_value()?;
@@ -109,7 +111,8 @@ impl NextHopTracker {
         }
     }
 
-    /// Stops monitoring routes, and releases the kernel's neighbour entries that were held for next hops.
+    /// Stops monitoring routes, and releases the kernel's neighbour entries that were held for next
+    /// hops.
     pub(crate) fn close(&mut self) {
         (self.routes, self.xdp_unreachable) = Default::default();
         let result = self.monitor.take().map(|(_, monitor)| monitor.close());

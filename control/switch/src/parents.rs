@@ -1,5 +1,6 @@
-//! Kernel state for networks that are attached to a host device: Linux bridges, ipvlan MAC address translation, and forwarding to the
-//! host's macvlan devices. All of it stays in place while heddle is down.
+//! Kernel state for networks that are attached to a host device: Linux bridges, ipvlan MAC address
+//! translation, and forwarding to the host's macvlan devices. All of it stays in place while heddle
+//! is down.
 
 mod bridge;
 mod filters;
@@ -37,8 +38,8 @@ impl Parents {
         Self { bridges: Bridges::new(instance), ipvlan_filters, macvlans }
     }
 
-    /// Applies a model to the host's devices. With `has_link_events`, it also repairs changes by other
-    /// programs.
+    /// Applies a model to the host's devices. With `has_link_events`, it also repairs changes by
+    /// other programs.
     pub(crate) fn apply(
         &mut self,
         model: &Model,
@@ -46,7 +47,8 @@ impl Parents {
         ports: &Ports,
         has_link_events: bool,
     ) {
-        // Do not change bridges during a hot restart: an old process of a released version has sockets bound to the bridge device.
+        // Do not change bridges during a hot restart: an old process of a released version has
+        // sockets bound to the bridge device.
         if !plane.is_taking_over() {
             self.bridges.update(model, has_link_events);
         }

@@ -1,4 +1,5 @@
-//! Starts and stops path MTU discovery as the underlay changes, and keeps the prober's list of peers current.
+//! Starts and stops path MTU discovery as the underlay changes, and keeps the prober's list of
+//! peers current.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -70,7 +71,8 @@ impl PmtuTracker {
         let (address, port) = local_endpoint;
         let options =
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
-        // The fallback to zero is not expected to be used: `getrandom` already succeeded when the switch started.
+        // The fallback to zero is not expected to be used: `getrandom` already succeeded when the
+        // switch started.
         let random = || super::random_u64().unwrap_or_default();
         let warn = |error: &_| tracing::warn!(%error, "cannot start path MTU discovery");
         let prober = Prober::open(options, random).inspect_err(warn);

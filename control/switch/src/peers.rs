@@ -42,7 +42,8 @@ impl Switch {
         self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
-    /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the model has not.
+    /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the
+    /// model has not.
     pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         let changed_peers = self.peers.paths.install_static_sas(model, &self.manual, since_epoch());
@@ -67,7 +68,8 @@ impl Switch {
 }
 
 impl PeerTracker {
-    /// Retries starting the path MTU prober when the underlay's port opens, since the underlay address can be bound then.
+    /// Retries starting the path MTU prober when the underlay's port opens, since the underlay
+    /// address can be bound then.
     pub(crate) fn retry_prober(&mut self, ports: &Ports, model: &Model) {
         let port = model.underlay.as_ref().and_then(|underlay| ports.port(underlay.id));
         let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));

@@ -45,12 +45,14 @@ impl Switch {
         Arc::clone(&self.change_signal)
     }
 
-    /// Whether a packet was sent to any peer in the last five seconds, as of the last call of [`Switch::maintain`].
+    /// Whether a packet was sent to any peer in the last five seconds, as of the last call of
+    /// [`Switch::maintain`].
     pub fn has_sent_to_peers(&self) -> bool {
         self.peers.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
-    /// Whether [`Switch::reconcile_devices`] must be called several times a second, even without model changes or netlink events.
+    /// Whether [`Switch::reconcile_devices`] must be called several times a second, even without
+    /// model changes or netlink events.
     pub fn needs_polling(&self) -> bool {
         let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
         self.snooper().has_member_timer_before(deadline)
@@ -59,10 +61,12 @@ impl Switch {
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 
-    /// Reconciles ports, the host's configuration and next hops with the kernel's state. Returns true if the model must be planned again,
-    /// because a link event has changed the underlay's device.
+    /// Reconciles ports, the host's configuration and next hops with the kernel's state. Returns
+    /// true if the model must be planned again, because a link event has changed the underlay's
+    /// device.
     pub fn reconcile_devices(&mut self) -> Result<bool, SwitchError> {
-        // Only the devices with events are queried. A query waits for the RTNL lock, which a starting container holds for many milliseconds.
+        // Only the devices with events are queried. A query waits for the RTNL lock, which a
+        // starting container holds for many milliseconds.
         let (events, opened) = self.ports.reconcile(&self.plane)?;
         let has_link_events = !events.is_empty();
         self.path_watcher.has_link_events |= has_link_events;
@@ -92,7 +96,8 @@ impl Switch {
         Ok(is_outdated)
     }
 
-    /// Whether the host's addresses or its default route have changed since the last call that returned true.
+    /// Whether the host's addresses or its default route have changed since the last call that
+    /// returned true.
     pub fn have_paths_changed(&mut self) -> bool {
         self.path_watcher.has_changed()
     }
@@ -105,7 +110,8 @@ impl Switch {
     }
 
     fn reconcile_isolation(&mut self, events: &LinkEvents) {
-        // A hot restart can still fail, and an old process of a released version would never remove the filters.
+        // A hot restart can still fail, and an old process of a released version would never remove
+        // the filters.
         if !self.plane.is_taking_over() {
             self.isolation.reconcile(events, self.host_network.settings.firewall);
         }

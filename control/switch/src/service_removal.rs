@@ -1,5 +1,6 @@
-//! Resets the TCP connections of a service, or of some of its ports, before they are removed. The caller can then wait for the resets
-//! without blocking the control thread. [`Switch::apply_plan`] blocks for the connections that remain.
+//! Resets the TCP connections of a service, or of some of its ports, before they are removed. The
+//! caller can then wait for the resets without blocking the control thread. [`Switch::apply_plan`]
+//! blocks for the connections that remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,14 +21,16 @@ impl AbortedConnections {
 }
 
 impl Switch {
-    /// Whether replacing the current service of the same name by `next` would remove one of its ports or addresses.
+    /// Whether replacing the current service of the same name by `next` would remove one of its
+    /// ports or addresses.
     pub fn loses_ports(&self, next: &config::Service) -> bool {
         let service = self.inventory.model().services.get(&next.name);
         service.is_some_and(|service| compile::loses_ports(service, next))
     }
 
-    /// Aborts the connections of the services and ports that are about to be removed. If any connection needs a TCP reset, those services
-    /// refuse new connections until [`Switch::reopen_services`].
+    /// Aborts the connections of the services and ports that are about to be removed. If any
+    /// connection needs a TCP reset, those services refuse new connections until
+    /// [`Switch::reopen_services`].
     pub fn close_services(
         &mut self,
         services: &NextServices,
@@ -62,7 +65,8 @@ impl Switch {
         !aborted.0.is_empty() && self.plane.send_probes(&aborted.0)
     }
 
-    /// Undoes [`Switch::close_services`]: the named services that still exist accept connections again.
+    /// Undoes [`Switch::close_services`]: the named services that still exist accept connections
+    /// again.
     pub fn reopen_services(&mut self, names: &BTreeSet<String>) -> Result<(), SwitchError> {
         let closed =
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();

@@ -1,5 +1,5 @@
-//! Divides the new connections of a shared port among its networks. A shared port is a published port that services in
-//! several networks list, while a swarm service moves between networks.
+//! Divides the new connections of a shared port among its networks. A shared port is a published
+//! port that services in several networks list, while a swarm service moves between networks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +12,8 @@ use model::{BackendEligibility, Model, Service};
 /// A protocol, and the first port of a published range.
 type PortKey = (u8, u16);
 
-/// The services of each shared port. The first is the *primary* one, whose network has the most usable backends.
+/// The services of each shared port. The first is the *primary* one, whose network has the most
+/// usable backends.
 pub(crate) struct SharedPorts<'m>(BTreeMap<PortKey, Vec<(&'m Service, Capacity)>>);
 
 /// The numbers of a service's backends that can take new connections.
@@ -49,8 +50,9 @@ impl<'m> SharedPorts<'m> {
         self.services(listener).first().is_some_and(|(first, _)| first.segment != service.segment)
     }
 
-    /// The secondary services that get new connections, in proportion to their active backends. Each comes with its share out of 256 plus
-    /// those of the services before it. With affinity there are none, since a client must always reach the same backend.
+    /// The secondary services that get new connections, in proportion to their active backends.
+    /// Each comes with its share out of 256 plus those of the services before it. With affinity
+    /// there are none, since a client must always reach the same backend.
     pub(crate) fn shares(&self, listener: &Listener) -> Vec<(u8, &'m Service)> {
         let services = self.services(listener);
         let total: usize = services.iter().map(|(_, capacity)| capacity.active).sum();
@@ -86,7 +88,8 @@ impl Capacity {
     }
 }
 
-/// The services that list one of the UDP ports of `service`, which may just have started or stopped being shared.
+/// The services that list one of the UDP ports of `service`, which may just have started or stopped
+/// being shared.
 pub(crate) fn udp_sharers<'m>(model: &'m Model, service: &Service) -> Vec<&'m Arc<Service>> {
     let keys = service.ports.iter().filter_map(port_key);
     let keys: Vec<_> = keys.filter(|(protocol, _)| *protocol == UDP).collect();

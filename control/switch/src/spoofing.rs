@@ -2,7 +2,8 @@
 //!
 //! An ARP or neighbour discovery message that claims another address counts at once. Packets with
 //! another source address count only above a rate: a kernel whose IPv6 link-local address does not
-//! follow from its MAC address (RFC 7217) sends router solicitations from it for as long as it runs.
+//! follow from its MAC address (RFC 7217) sends router solicitations from it for as long as it
+//! runs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -28,7 +29,8 @@ pub struct Spoofing {
 pub struct Finding {
     /// The endpoint.
     pub endpoint: Arc<Endpoint>,
-    /// The name of the endpoint's container. It is looked up later, and shared between clones so that all of them see the result.
+    /// The name of the endpoint's container. It is looked up later, and shared between clones so
+    /// that all of them see the result.
     pub container: Arc<OnceLock<String>>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,
@@ -41,7 +43,8 @@ struct Record {
     endpoint: Arc<Endpoint>,
     container_name: Arc<OnceLock<String>>,
     drops: Drops,
-    /// The fill level of a leaky bucket, in seconds. Each packet with a spoofed source adds `SOLICITATION_SECS`; it drains in real time.
+    /// The fill level of a leaky bucket, in seconds. Each packet with a spoofed source adds
+    /// `SOLICITATION_SECS`; it drains in real time.
     bucket_secs: u64,
     /// When the port's drops last indicated that the endpoint uses an address which is not its own.
     last_detection: Option<Tick>,
@@ -51,7 +54,8 @@ struct Record {
 /// The anti-spoofing counters of a port.
 #[derive(Debug, Clone, Copy, Default)]
 struct Drops {
-    /// The number of dropped ARP and neighbour discovery messages that claimed an address which is not the endpoint's.
+    /// The number of dropped ARP and neighbour discovery messages that claimed an address which is
+    /// not the endpoint's.
     false_claims: u64,
     /// The number of dropped packets whose source IP or MAC address is not the endpoint's.
     spoofed_sources: u64,
@@ -75,7 +79,8 @@ impl Spoofing {
 
     /// Reads the counters. Call it about once per second.
     pub(crate) fn sample(&mut self, ports: &Ports, model: &Model, now: Tick) {
-        // Treat the first interval as infinite: the first sample includes drops from before a hot restart, whose rate is unknown.
+        // Treat the first interval as infinite: the first sample includes drops from before a hot
+        // restart, whose rate is unknown.
         let elapsed_secs = self.last_sample.replace(now).map_or(u32::MAX, |last| last.age(now));
         let mut old_records = std::mem::take(&mut self.records);
         for (id, port) in ports.iter() {
@@ -155,7 +160,8 @@ impl Drops {
 
 /// The interval between router solicitations (RFC 4861, section 10).
 const SOLICITATION_SECS: u64 = 4;
-/// The capacity of the leaky bucket, in seconds. It holds two dropped packets, so three within two seconds overflow it.
+/// The capacity of the leaky bucket, in seconds. It holds two dropped packets, so three within two
+/// seconds overflow it.
 const BUCKET_SECS: u64 = 2 * SOLICITATION_SECS;
 /// How long an endpoint is reported as spoofing after the last detection, in seconds.
 const FINDING_TTL_SECS: u32 = 3600;

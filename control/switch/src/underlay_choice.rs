@@ -1,4 +1,5 @@
-//! Chooses the underlay's device if the configuration names none: that of the swarm's data path, or else that of the default route.
+//! Chooses the underlay's device if the configuration names none: that of the swarm's data path, or
+//! else that of the default route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -7,7 +8,8 @@ use config::Underlay;
 use netdev::netlink::Netlink;
 use serde::{Deserialize, Serialize};
 
-/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default route.
+/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default
+/// route.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
@@ -20,15 +22,18 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct DataPath {
     /// The address that other nodes send to.
     pub address: IpAddr,
-    /// The address of this host that receives the traffic. Behind NAT it differs from `address`, and may be unknown.
+    /// The address of this host that receives the traffic. Behind NAT it differs from `address`,
+    /// and may be unknown.
     pub local: Option<IpAddr>,
-    /// The device that had `local`. The underlay waits for it while it is missing, so that its traffic never takes another network.
+    /// The device that had `local`. The underlay waits for it while it is missing, so that its
+    /// traffic never takes another network.
     pub device: Option<String>,
 }
 
 impl DataPath {
-    /// Finds the swarm's data path `address` on this host. `bound` is the address that the swarm node uses locally. A `previous` data path
-    /// tells an address that is missing, as before a VPN starts, from one behind NAT. `None` if other hosts cannot reach the address.
+    /// Finds the swarm's data path `address` on this host. `bound` is the address that the swarm
+    /// node uses locally. A `previous` data path tells an address that is missing, as before a VPN
+    /// starts, from one behind NAT. `None` if other hosts cannot reach the address.
     pub fn locate(address: IpAddr, bound: Option<IpAddr>, previous: Option<&Self>) -> Option<Self> {
         if !is_routable(address) {
             return None;
@@ -49,8 +54,9 @@ impl DataPath {
     }
 }
 
-/// Completes a `configured` underlay that names no device. `current` is the device in use, which stays while there is no default route.
-/// If no device is found, the result names none either, and its port waits.
+/// Completes a `configured` underlay that names no device. `current` is the device in use, which
+/// stays while there is no default route. If no device is found, the result names none either, and
+/// its port waits.
 pub fn choose(configured: &Underlay, path: Option<&DataPath>, current: Option<&str>) -> Underlay {
     let mut underlay = configured.clone();
     if configured.named_device().is_some() {
@@ -87,7 +93,8 @@ pub fn choose(configured: &Underlay, path: Option<&DataPath>, current: Option<&s
     underlay
 }
 
-/// Detects the changes of the host that can affect [`choose`], without waiting for the RTNL lock where the kernel allows it.
+/// Detects the changes of the host that can affect [`choose`], without waiting for the RTNL lock
+/// where the kernel allows it.
 #[derive(Debug, Default)]
 pub(crate) struct Watcher {
     pub(crate) has_link_events: bool,
@@ -133,7 +140,8 @@ impl HostLinks {
         self.addresses.iter().find(|(_, other)| *other == address).map(|(index, _)| *index)
     }
 
-    /// The device that has `address`, unless that carries no traffic, as in a routed fabric where hosts have their address on `lo`.
+    /// The device that has `address`, unless that carries no traffic, as in a routed fabric where
+    /// hosts have their address on `lo`.
     fn device_with(&mut self, address: IpAddr) -> Option<String> {
         const LOOPBACK_INDEX: u32 = 1;
         let index = self.index_with(address).filter(|index| *index != LOOPBACK_INDEX)?;

@@ -1,6 +1,7 @@
 //! The loader of all BPF programs, and the bpf(2) commands that it needs (`linux/bpf.h`).
 //!
-//! `aya`'s loader is not used: it decodes all of the kernel's BTF first, which delays a restart by 0.1 s.
+//! `aya`'s loader is not used: it decodes all of the kernel's BTF first, which delays a restart by
+//! 0.1 s.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
@@ -16,7 +17,8 @@ use rustix::io::Errno;
 use rustix::path::Arg;
 use zerocopy::{Immutable, IntoBytes};
 
-/// A parsed BPF ELF object whose programs are relocated against open maps. A damaged file, or an unknown name, gives `ENOEXEC`.
+/// A parsed BPF ELF object whose programs are relocated against open maps. A damaged file, or an
+/// unknown name, gives `ENOEXEC`.
 #[derive(Debug)]
 pub struct Object {
     elf: aya_obj::Object,
@@ -37,8 +39,8 @@ pub struct LoadError {
 pub type Shape = [u32; 5];
 
 impl Object {
-    /// Parses a BPF object and creates its maps. With a `directory`, it reuses the maps that are pinned there, and
-    /// creates and pins only those that are missing or have another type or size.
+    /// Parses a BPF object and creates its maps. With a `directory`, it reuses the maps that are
+    /// pinned there, and creates and pins only those that are missing or have another type or size.
     pub fn open(bytes: &[u8], directory: Option<&Path>) -> Result<Self, Errno> {
         Self::with_maps(bytes, |name, shape| {
             let Some(path) = directory.map(|directory| directory.join(name)) else {
@@ -55,7 +57,8 @@ impl Object {
         })
     }
 
-    /// Parses a BPF object that has a single map, and creates that map with exactly these entries and no spare capacity.
+    /// Parses a BPF object that has a single map, and creates that map with exactly these entries
+    /// and no spare capacity.
     pub(crate) fn with_entries<K, V>(bytes: &[u8], entries: &[(K, V)]) -> Result<Self, Errno>
     where
         K: IntoBytes + Immutable,
@@ -77,13 +80,15 @@ impl Object {
         })
     }
 
-    /// Parses a BPF object, and obtains each of its maps by calling `open` with the map's name and declared [`Shape`].
+    /// Parses a BPF object, and obtains each of its maps by calling `open` with the map's name and
+    /// declared [`Shape`].
     pub fn with_maps(
         bytes: &[u8],
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
     ) -> Result<Self, Errno> {
         let mut elf = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
-        // Skip data sections, where clang leaves unused initialisers (`.rodata`). Programs that read global data then fail to relocate.
+        // Skip data sections, where clang leaves unused initialisers (`.rodata`). Programs that
+        // read global data then fail to relocate.
         elf.maps.retain(|_, map| map.data().is_empty());
         let definitions = std::mem::take(&mut elf.maps);
         let mut maps = HashMap::new();
@@ -107,11 +112,12 @@ impl Object {
         self.elf.programs.keys()
     }
 
-    /// Loads the named program; its ELF section determines the program type. `replacements` lists `(old, new)` values for immediate
-    /// operands that the program moves into registers.
+    /// Loads the named program; its ELF section determines the program type. `replacements` lists
+    /// `(old, new)` values for immediate operands that the program moves into registers.
     pub fn load(&self, name: &str, replacements: &[(i32, i32)]) -> Result<OwnedFd, LoadError> {
         const BPF_MOV64_IMM: u8 = 0xb7;
-        /// The log level that reports the verifier's errors and totals, without an instruction trace.
+        /// The log level that reports the verifier's errors and totals, without an instruction
+        /// trace.
         const BPF_LOG_STATS: u32 = 4;
         let not_found = || LoadError { source: Errno::NOEXEC, log: String::new() };
         let program = self.elf.programs.get(name).ok_or_else(not_found)?;
@@ -140,7 +146,8 @@ impl Object {
         load_attrs.insns = address_of(code.as_ptr());
         load_attrs.insn_cnt = code.len().try_into().unwrap_or(0);
         load_attrs.license = address_of(c"Dual MIT/GPL".as_ptr());
-        // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
+        // SAFETY: the instructions and the licence outlive the call, which returns a new
+        // descriptor.
         unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
             // The log is requested only on a retry, since a log overflow makes the kernel reject a
             // valid program.
@@ -167,7 +174,8 @@ pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
     unsafe { bpf_new_fd(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
 }
 
-/// A map's type, key size, value size, capacity and flags. Fails with `EINVAL` if the descriptor is not a BPF object.
+/// A map's type, key size, value size, capacity and flags. Fails with `EINVAL` if the descriptor is
+/// not a BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // `info` receives the first six words of `struct bpf_map_info`.
     let mut attributes = ZEROED_ATTRS;
@@ -181,7 +189,8 @@ pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     Ok([kind, key, value, entries, flags])
 }
 
-/// Sets or clears an element of a program array. Clearing one that is set waits for an RCU grace period.
+/// Sets or clears an element of a program array. Clearing one that is set waits for an RCU grace
+/// period.
 pub fn set_program(
     array: BorrowedFd<'_>,
     index: u32,
@@ -220,7 +229,8 @@ pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
     unsafe { bpf_new_fd(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
 }
 
-/// Attaches an `sk_lookup` program to a network namespace. It stays attached until the returned link descriptor is closed.
+/// Attaches an `sk_lookup` program to a network namespace. It stays attached until the returned
+/// link descriptor is closed.
 pub(crate) fn link_sk_lookup(
     program: BorrowedFd<'_>,
     netns: BorrowedFd<'_>,
@@ -233,8 +243,8 @@ pub(crate) fn link_sk_lookup(
     unsafe { bpf_new_fd(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
 }
 
-/// Makes a tc program the only tcx program at the ingress of a device in this thread's namespace. It stays until the device is
-/// deleted. A first attachment waits for an RCU grace period.
+/// Makes a tc program the only tcx program at the ingress of a device in this thread's namespace.
+/// It stays until the device is deleted. A first attachment waits for an RCU grace period.
 ///
 /// # Errors
 /// `EINVAL` before Linux 6.6, and `ENOSPC` if the device has several such programs.
@@ -266,7 +276,8 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     unsafe { bpf_syscall(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
 }
 
-/// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`) at the device with this index. Returns its verdict and the output frame, which must not be longer.
+/// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`) at the device with this index. Returns its
+/// verdict and the output frame, which must not be longer.
 pub fn test_run(
     program: BorrowedFd<'_>,
     index: u32,
@@ -284,7 +295,8 @@ pub fn test_run(
     attributes.test.data_size_in = length;
     attributes.test.data_out = address_of(output.as_mut_ptr());
     attributes.test.data_size_out = length;
-    // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes the result.
+    // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes
+    // the result.
     unsafe {
         bpf_syscall(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes)
             .map(|_| (attributes.test.retval, output))

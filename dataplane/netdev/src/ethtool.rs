@@ -21,13 +21,15 @@ const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 const ETHTOOL_SCHANNELS: u32 = 0x3d;
 const ETH_SS_FEATURES: u32 = 4;
-/// The number of 32-bit words in `struct ethtool_channels`: the command, four maximums, and the rx, tx, other and combined counts.
+/// The number of 32-bit words in `struct ethtool_channels`: the command, four maximums, and the rx,
+/// tx, other and combined counts.
 const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
 const ETH_GSTRING_LEN: usize = 32;
 /// An upper bound on the number of features; Linux had 60 in 2025.
 const MAX_FEATURES: u32 = 4096;
-/// The number of 32-bit words in `struct ethtool_get_features_block`: available, requested, active, never changed.
+/// The number of 32-bit words in `struct ethtool_get_features_block`: available, requested, active,
+/// never changed.
 const GET_BLOCK_WORDS: usize = 4;
 /// The number of 32-bit words in `struct ethtool_set_features_block`: valid, requested.
 const SET_BLOCK_WORDS: usize = 2;
@@ -137,7 +139,8 @@ pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error
     request.ioctl_command("set the features of", &mut words)
 }
 
-/// Enables or disables the [`OFFLOADS`] features, skipping any that the driver does not allow to change.
+/// Enables or disables the [`OFFLOADS`] features, skipping any that the driver does not allow to
+/// change.
 pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
     switch(device, &OFFLOADS, on)
 }
@@ -232,7 +235,8 @@ impl<'a> Request<'a> {
 
     /// The names of all features this kernel knows, by bit; some bits have an empty name.
     fn feature_names(&self) -> Result<Vec<String>, Error> {
-        // `struct ethtool_sset_info`: command, reserved word, 64-bit mask of string sets (two words in host order), string count.
+        // `struct ethtool_sset_info`: command, reserved word, 64-bit mask of string sets (two words
+        // in host order), string count.
         let mask: [u32; 2] = zerocopy::transmute!(1_u64 << ETH_SS_FEATURES);
         let mut info = [ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0];
         self.ioctl_command("count the features of", &mut info)?;

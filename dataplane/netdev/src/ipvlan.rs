@@ -1,5 +1,6 @@
-//! MAC address translation on a parent device, as in ipvlan's L2 mode: on the wire, endpoints have the parent's MAC
-//! address. Two tc programs implement it (`dataplane/xdp/ipvlan.c`), and stay attached when heddle exits.
+//! MAC address translation on a parent device, as in ipvlan's L2 mode: on the wire, endpoints have
+//! the parent's MAC address. Two tc programs implement it (`dataplane/xdp/ipvlan.c`), and stay
+//! attached when heddle exits.
 
 use std::net::IpAddr;
 
@@ -33,8 +34,9 @@ struct Key {
     address: [u8; 16],
 }
 
-/// Attaches the tc programs that translate between the endpoints' MAC addresses and that of `parent`, replacing earlier
-/// programs with the same `handle`. [`Netlink::remove_classifiers`] detaches them.
+/// Attaches the tc programs that translate between the endpoints' MAC addresses and that of
+/// `parent`, replacing earlier programs with the same `handle`. [`Netlink::remove_classifiers`]
+/// detaches them.
 pub fn attach(
     netlink: &mut Netlink,
     parent: &Link,
@@ -69,7 +71,8 @@ mod tests {
     use super::*;
     use crate::testing::TempNetns;
 
-    /// Also checks that the loader skips the BPF object's `.rodata` section instead of creating a map for it.
+    /// Also checks that the loader skips the BPF object's `.rodata` section instead of creating a
+    /// map for it.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
         let namespace = TempNetns::create();

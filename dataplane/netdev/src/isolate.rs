@@ -1,5 +1,5 @@
-//! Keeps the frames that a device receives from the kernel's stack; packet sockets and XDP still get them. The tc program
-//! (`dataplane/xdp/isolate.c`) stays attached when heddle exits.
+//! Keeps the frames that a device receives from the kernel's stack; packet sockets and XDP still
+//! get them. The tc program (`dataplane/xdp/isolate.c`) stays attached when heddle exits.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -24,8 +24,9 @@ impl Program {
         Ok(Self(program.map_err(|error| error.source)?))
     }
 
-    /// Attaches the program to a device's ingress, in place of the filter with the same `handle`. It comes first, unless another kind of
-    /// filter has that priority. [`Netlink::remove_classifiers`] detaches it.
+    /// Attaches the program to a device's ingress, in place of the filter with the same `handle`.
+    /// It comes first, unless another kind of filter has that priority.
+    /// [`Netlink::remove_classifiers`] detaches it.
     pub fn attach(&self, netlink: &mut Netlink, index: u32, handle: u32) -> Result<(), Error> {
         let program = self.0.as_fd();
         match netlink.set_first_classifier(index, handle, program, PROGRAM_NAME) {

@@ -1,6 +1,6 @@
 //! Kernel network devices, for the control plane: namespaces, links, addresses and routes
-//! (rtnetlink), offloads (ethtool), XDP, ipvlan, macvlan and socket lookup programs, and ICMP probes
-//! of the underlay.
+//! (rtnetlink), offloads (ethtool), XDP, ipvlan, macvlan and socket lookup programs, and ICMP
+//! probes of the underlay.
 //!
 //! Every call blocks, with a timeout. Work in another namespace runs on a short-lived thread inside
 //! it, see [`netns::Netns::run`].
@@ -16,7 +16,8 @@
 //! | `netns.rs` | unshare(2) | it runs on a thread of its own |
 //! | `sockopt.rs` | socket options | the arguments outlive the call, and have their stated lengths |
 //!
-//! This crate is internal to heddle. Its released items keep working, but are not meant for new programs.
+//! This crate is internal to heddle. Its released items keep working, but are not meant for new
+//! programs.
 
 #![deny(unsafe_code)]
 

@@ -1,5 +1,6 @@
-//! Forwards frames between heddle's endpoints and the host's macvlan devices that share a parent device. Two tc programs
-//! implement it (`dataplane/xdp/macvlan.c`), and stay attached when heddle exits.
+//! Forwards frames between heddle's endpoints and the host's macvlan devices that share a parent
+//! device. Two tc programs implement it (`dataplane/xdp/macvlan.c`), and stay attached when heddle
+//! exits.
 
 use aya::include_bytes_aligned;
 use wire::ids::MacAddr;
@@ -61,8 +62,9 @@ struct Key {
     device_list_position: u16,
 }
 
-/// Attaches tc programs to a parent device that forward frames between heddle's `macs` and the macvlan `devices` (index and MAC). They
-/// replace earlier programs with the same `handle`. [`Netlink::remove_classifiers`] detaches them.
+/// Attaches tc programs to a parent device that forward frames between heddle's `macs` and the
+/// macvlan `devices` (index and MAC). They replace earlier programs with the same `handle`.
+/// [`Netlink::remove_classifiers`] detaches them.
 pub fn attach(
     netlink: &mut Netlink,
     parent: u32,

@@ -39,7 +39,8 @@ const LOOPBACK_INDEX: u32 = 1;
 pub enum Error {
     #[error("cannot {operation} network namespace {}: {source}", path.display())]
     Refused { operation: &'static str, path: PathBuf, source: io::Error },
-    /// The file exists, but no namespace is mounted on it: either a removal was interrupted, or it is an ordinary file.
+    /// The file exists, but no namespace is mounted on it: either a removal was interrupted, or it
+    /// is an ordinary file.
     #[error("{} is not a network namespace", .0.display())]
     NotNamespace(PathBuf),
     #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
@@ -60,8 +61,8 @@ impl Error {
     }
 }
 
-/// Identifies a network namespace. The kernel reuses the inode numbers of destroyed namespaces, so a comparison is valid only while one of
-/// the two namespaces is held open.
+/// Identifies a network namespace. The kernel reuses the inode numbers of destroyed namespaces, so
+/// a comparison is valid only while one of the two namespaces is held open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity {
     /// The device number of nsfs.
@@ -121,7 +122,8 @@ impl Netns {
     /// [`Error::Refused`], with `NotFound` if there is no such name.
     pub fn remove(name_or_path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path_of(name_or_path);
-        // Ignore unmount errors: an interrupted creation or removal leaves a file with nothing mounted on it.
+        // Ignore unmount errors: an interrupted creation or removal leaves a file with nothing
+        // mounted on it.
         let _ = unmount(&path, UnmountFlags::DETACH);
         fs::remove_file(&path).map_err(os_error("remove", &path))
     }
@@ -149,13 +151,15 @@ impl Netns {
         })
     }
 
-    /// Like [`Netns::run`], but the calling thread itself enters the namespace and then switches back. This avoids waiting for another
-    /// thread, which takes milliseconds on a busy host.
+    /// Like [`Netns::run`], but the calling thread itself enters the namespace and then switches
+    /// back. This avoids waiting for another thread, which takes milliseconds on a busy host.
     ///
-    /// The main thread still delegates to a new thread, because `/proc/self/net` and `ip netns pids` treat its namespace as the process's.
+    /// The main thread still delegates to a new thread, because `/proc/self/net` and
+    /// `ip netns pids` treat its namespace as the process's.
     pub fn within<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R, Error> {
         let own_netns = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
-        // Re-enter the current namespace first, to check that the thread will be permitted to switch back.
+        // Re-enter the current namespace first, to check that the thread will be permitted to
+        // switch back.
         let Some(home) = own_netns.filter(|home| home.enter().is_ok()) else {
             return self.run(work);
         };
@@ -205,8 +209,9 @@ fn os_error<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl Fn
     move |source| Error::Refused { operation, path: path.to_owned(), source: source.into() }
 }
 
-/// Makes [`RUN_DIR`] a shared mount, so that removing a namespace's name propagates to cloned mount namespaces. Their mounts would
-/// otherwise keep the network namespace alive. Takes the same lock as iproute2.
+/// Makes [`RUN_DIR`] a shared mount, so that removing a namespace's name propagates to cloned mount
+/// namespaces. Their mounts would otherwise keep the network namespace alive. Takes the same lock
+/// as iproute2.
 fn share_run_dir() -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(RUN_DIR)?;
     let directory = fs::File::open(RUN_DIR)?;

@@ -1,5 +1,5 @@
-//! A handle to a network namespace, for use in netlink requests. Its methods are in [`netns`](crate::netns), because they depend on
-//! netlink.
+//! A handle to a network namespace, for use in netlink requests. Its methods are in
+//! [`netns`](crate::netns), because they depend on netlink.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;

@@ -1,7 +1,8 @@
-//! Keeps a container from Docker Engine's resolver, which listens on random ports of 127.0.0.11 (`dataplane/xdp/resolver.c`).
+//! Keeps a container from Docker Engine's resolver, which listens on random ports of 127.0.0.11
+//! (`dataplane/xdp/resolver.c`).
 //!
-//! The program recognises heddle's socket by its cookie: with Docker's default capabilities, a container can forge addresses, ports,
-//! marks and user IDs. It stays attached when heddle exits.
+//! The program recognises heddle's socket by its cookie: with Docker's default capabilities, a
+//! container can forge addresses, ports, marks and user IDs. It stays attached when heddle exits.
 
 use std::os::fd::{AsFd, BorrowedFd};
 

@@ -1,5 +1,6 @@
-//! Delivers UDP and TCP for one IPv4 address and port to sockets that are bound elsewhere, with a BPF
-//! `sk_lookup` program (`dataplane/xdp/lookup.c`; Linux 5.9, `Documentation/bpf/prog_sk_lookup.rst`).
+//! Delivers UDP and TCP for one IPv4 address and port to sockets that are bound elsewhere, with a
+//! BPF `sk_lookup` program (`dataplane/xdp/lookup.c`; Linux 5.9,
+//! `Documentation/bpf/prog_sk_lookup.rst`).
 //!
 //! The port stays free for other sockets. Packets are not rewritten, so the namespace's firewall
 //! sees the original port, and the program does not run for established connections.

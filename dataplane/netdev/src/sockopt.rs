@@ -31,7 +31,8 @@ pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno
 
 /// Makes a socket drop all packets until [`hear`] is called. TCP clients retransmit their SYN.
 pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
-    // The single instruction `ret #0` (`BPF_RET | BPF_K`, `linux/bpf_common.h`), which accepts no bytes.
+    // The single instruction `ret #0` (`BPF_RET | BPF_K`, `linux/bpf_common.h`), which accepts no
+    // bytes.
     attach_filter(socket, &[sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }])
 }
 
@@ -69,7 +70,8 @@ pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> 
     unsafe { set(socket, libc::IPPROTO_ICMPV6, ICMPV6_FILTER, &blocked_types) }
 }
 
-/// Sets whether a netlink socket's requests are validated strictly. Only then does the kernel apply the filters of a route dump.
+/// Sets whether a netlink socket's requests are validated strictly. Only then does the kernel apply
+/// the filters of a route dump.
 pub(crate) fn set_strict_check(socket: impl AsFd, is_on: bool) -> Result<(), Errno> {
     // SAFETY: the option is a plain integer.
     unsafe { set(socket, libc::SOL_NETLINK, libc::NETLINK_GET_STRICT_CHK, &c_int::from(is_on)) }
@@ -119,7 +121,8 @@ pub fn length_of<T>(value: &T) -> socklen_t {
     socklen_t::try_from(size_of_val(value)).unwrap_or(0)
 }
 
-/// Converts a system call's return value to a `Result`: a negative value becomes the current `errno`.
+/// Converts a system call's return value to a `Result`: a negative value becomes the current
+/// `errno`.
 #[inline]
 pub fn check_result(result: c_int) -> Result<(), Errno> {
     if result >= 0 { Ok(()) } else { Err(last_error()) }

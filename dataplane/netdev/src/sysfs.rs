@@ -6,8 +6,9 @@ use rustix::fs::{Dir, Mode, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 /// The number of transmit queues that the network stack uses on a device in the calling thread's
-/// namespace (`real_num_tx_queues`). An AF_XDP socket in copy mode silently sends nothing on a queue
-/// beyond them. ethtool reports more where the driver adds queues for XDP, as virtio-net does.
+/// namespace (`real_num_tx_queues`). An AF_XDP socket in copy mode silently sends nothing on a
+/// queue beyond them. ethtool reports more where the driver adds queues for XDP, as virtio-net
+/// does.
 ///
 /// `/sys` shows the namespace in which it was mounted, so this reads a new detached mount.
 ///

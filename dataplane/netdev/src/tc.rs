@@ -1,4 +1,5 @@
-//! Loads an ingress and an egress tc program that share one read-only hash map, and attaches them to a device.
+//! Loads an ingress and an egress tc program that share one read-only hash map, and attaches them
+//! to a device.
 
 use std::os::fd::AsFd;
 
@@ -22,7 +23,8 @@ pub enum Error {
     Netlink(#[from] netlink::Error),
 }
 
-/// Attaches the programs for egress and ingress to a device, in place of the filters with the same `handle`.
+/// Attaches the programs for egress and ingress to a device, in place of the filters with the same
+/// `handle`.
 pub(super) fn attach(
     netlink: &mut Netlink,
     index: u32,

@@ -47,7 +47,8 @@ impl TempNetns {
         self.run(|| work(&mut Netlink::open().unwrap()))
     }
 
-    /// Runs semicolon-separated `ip` commands in the namespace, and returns the output of the last one.
+    /// Runs semicolon-separated `ip` commands in the namespace, and returns the output of the last
+    /// one.
     pub fn ip(&self, commands: &str) -> String {
         commands.split(';').fold(String::new(), |_, args| {
             let mut ip = Command::new("ip");

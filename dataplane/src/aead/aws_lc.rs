@@ -7,7 +7,8 @@ use aws_lc_rs::aead::{
 use super::implementation::AeadOperations;
 use super::{Cipher, ICV_LENGTH};
 
-/// The panic message for a failed encryption, which cannot happen: packets are far below GCM's 64 GiB limit.
+/// The panic message for a failed encryption, which cannot happen: packets are far below GCM's 64
+/// GiB limit.
 const LENGTH_LIMIT_MESSAGE: &str = "a packet is below the cipher's length limit";
 
 /// An expanded key, which AWS-LC wipes when it is freed.

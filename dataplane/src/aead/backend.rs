@@ -1,4 +1,5 @@
-//! The released interface for selecting an [`Implementation`], which does not tell heddle's own ones apart.
+//! The released interface for selecting an [`Implementation`], which does not tell heddle's own
+//! ones apart.
 
 use std::fmt;
 
@@ -23,7 +24,8 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// The back-ends of the [usable](Implementation::usable) implementations, in order of preference.
+    /// The back-ends of the [usable](Implementation::usable) implementations, in order of
+    /// preference.
     pub fn usable() -> impl Iterator<Item = Self> {
         let mut backends: Vec<_> = Implementation::usable().map(Self::of).collect();
         backends.dedup();

@@ -45,13 +45,14 @@ impl Implementation {
         Self::BY_PREFERENCE.iter().copied().filter(|implementation| implementation.is_supported())
     }
 
-    /// The implementation for new keys: the first [usable](Self::usable) one. The first call runs the
-    /// self-test, which takes less than a millisecond.
+    /// The implementation for new keys: the first [usable](Self::usable) one. The first call runs
+    /// the self-test, which takes less than a millisecond.
     pub fn chosen() -> Self {
         *CHOSEN.get_or_init(|| Self::usable().next().unwrap_or(Self::AwsLc))
     }
 
-    /// Selects this [usable](Self::usable) implementation for the process, unless one has been [chosen](Self::chosen) already.
+    /// Selects this [usable](Self::usable) implementation for the process, unless one has been
+    /// [chosen](Self::chosen) already.
     pub fn choose(self) {
         CHOSEN.get_or_init(|| self);
     }
@@ -65,8 +66,9 @@ impl Implementation {
             && Cipher::ALL.into_iter().all(|cipher| self.matches_aws_lc(cipher))
     }
 
-    /// Whether this implementation produces the same ciphertext as AWS-LC, and decrypts it again. The test lengths cover every
-    /// remainder of the 16-block main loop, and several iterations of that loop.
+    /// Whether this implementation produces the same ciphertext as AWS-LC, and decrypts it again.
+    /// The test lengths cover every remainder of the 16-block main loop, and several iterations of
+    /// that loop.
     fn matches_aws_lc(self, cipher: Cipher) -> bool {
         const LONG_TEXT_LEN: usize = 1420;
         let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));
@@ -109,8 +111,8 @@ pub(super) enum ExpandedKey {
 }
 
 impl ExpandedKey {
-    /// Falls back to AWS-LC if `implementation` does not support the cipher or the processor. `None` if
-    /// the key length is wrong.
+    /// Falls back to AWS-LC if `implementation` does not support the cipher or the processor.
+    /// `None` if the key length is wrong.
     pub(super) fn new(implementation: Implementation, cipher: Cipher, key: &[u8]) -> Option<Self> {
         match implementation {
             #[cfg(target_arch = "x86_64")]

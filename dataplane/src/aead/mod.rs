@@ -114,7 +114,8 @@ pub struct Key {
 }
 
 impl Key {
-    /// Expands `key` with the [chosen](Implementation::chosen) implementation. The caller must wipe `key`.
+    /// Expands `key` with the [chosen](Implementation::chosen) implementation. The caller must wipe
+    /// `key`.
     ///
     /// # Errors
     /// [`BadKey`] if its length is not [`Cipher::key_length`].
@@ -122,7 +123,8 @@ impl Key {
         Self::with(Implementation::chosen(), cipher, key, salt)
     }
 
-    /// Like [`new`](Self::new), with a given implementation. Falls back to AWS-LC if that is unavailable.
+    /// Like [`new`](Self::new), with a given implementation. Falls back to AWS-LC if that is
+    /// unavailable.
     pub fn with(
         implementation: Implementation,
         cipher: Cipher,

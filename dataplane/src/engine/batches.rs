@@ -1,5 +1,5 @@
-//! UDP GSO and GRO on the underlay: a [`Batch`] of datagrams keeps an encrypted GSO packet in one buffer between the
-//! sockets and the cipher.
+//! UDP GSO and GRO on the underlay: a [`Batch`] of datagrams keeps an encrypted GSO packet in one
+//! buffer between the sockets and the cipher.
 //!
 //! Traces, captures and mirrors show single datagrams, so no batches are used while one is active.
 
@@ -14,7 +14,8 @@ use crate::time::Nanos;
 use crate::wire::gso::Segmentation;
 
 impl<P: Pipeline> Engine<P> {
-    /// Like [`Engine::receive`], but ESP datagrams that UDP GRO has coalesced may stay in one packet, for [`Engine::process_batches`].
+    /// Like [`Engine::receive`], but ESP datagrams that UDP GRO has coalesced may stay in one
+    /// packet, for [`Engine::process_batches`].
     pub fn receive_batches(
         &mut self,
         port: PortId,
@@ -32,8 +33,9 @@ impl<P: Pipeline> Engine<P> {
         self.receive(port, packets, budget, now)
     }
 
-    /// Like [`Engine::process`], for packets that may hold several GRO-coalesced datagrams. TCP segments that the
-    /// pipeline merges after decryption count as one received packet, like any GSO packet.
+    /// Like [`Engine::process`], for packets that may hold several GRO-coalesced datagrams. TCP
+    /// segments that the pipeline merges after decryption count as one received packet, like any
+    /// GSO packet.
     #[inline]
     pub fn process_batches(&mut self, port: PortId, packets: &mut Vec<Packet>, now: Nanos) {
         let is_batch = |packet| Batch::received(packet).is_some();
@@ -48,8 +50,8 @@ impl<P: Pipeline> Engine<P> {
             self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, count_drop);
             counters.rx_packets.add(split_packets.len() as u64);
         }
-        // The pipeline takes one ingress port at a time, so group the packets by port. Decrypted packets have their tunnel port, and the
-        // others the underlay port.
+        // The pipeline takes one ingress port at a time, so group the packets by port. Decrypted
+        // packets have their tunnel port, and the others the underlay port.
         while let Some(from) = split_packets.first().map(|first| first.in_port) {
             let run_len =
                 split_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();
@@ -63,8 +65,9 @@ impl<P: Pipeline> Engine<P> {
         P::OPENS_BATCHES && Some(port) == self.underlay && !self.pipeline.tracing()
     }
 
-    /// Sends the leading segments of a tunnelled GSO packet as UDP GSO batches, if the pipeline and the underlay port
-    /// support that. Returns the number of segments sent. Each counts as a transmitted packet.
+    /// Sends the leading segments of a tunnelled GSO packet as UDP GSO batches, if the pipeline and
+    /// the underlay port support that. Returns the number of segments sent. Each counts as a
+    /// transmitted packet.
     pub(super) fn send_batches(
         &mut self,
         egress: Egress,

@@ -10,7 +10,8 @@ use crate::memory::{Layers, Packet, Pool};
 use crate::offload::Offload;
 use crate::pipeline::{Egress, Pipeline};
 
-/// Selects the packets to mirror: returns the parsed header offsets of a matching packet, and `None` for any other.
+/// Selects the packets to mirror: returns the parsed header offsets of a matching packet, and
+/// `None` for any other.
 pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// A port mirror: its destination and its filter.
@@ -25,7 +26,8 @@ pub struct Mirror {
     pub pick: MirrorFilter,
 }
 
-/// A port mirror on one worker's queue. The copies pass through a ring back to the same worker, so they are sent after their originals.
+/// A port mirror on one worker's queue. The copies pass through a ring back to the same worker, so
+/// they are sent after their originals.
 #[derive(Debug)]
 pub(super) struct QueueMirror {
     mirror: Mirror,
@@ -51,7 +53,8 @@ impl QueueMirror {
     fn copy(&mut self, packet: &Packet, layers: Layers, pool: &mut Pool) -> Result<(), Reason> {
         let data = packet.data();
         let length = data.len().min(self.mirror.snaplen);
-        // Set the copy's ingress port to the mirror destination, as for a reply, so that the destination's ACLs do not filter it.
+        // Set the copy's ingress port to the mirror destination, as for a reply, so that the
+        // destination's ACLs do not filter it.
         let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..length])?;
         if length == data.len() {
             copy.offload = packet.offload;

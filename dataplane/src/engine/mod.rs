@@ -4,9 +4,9 @@
 //! arrays, other workers, the host stack and back to the pool; it replicates floods and segments
 //! GSO packets. The worker loop around it does the waiting.
 //!
-//! Frames are conserved: received + copies + segments = transmitted + punted + dropped, where what the
-//! host stack sends counts as received. A drop is counted at the ingress port. Drops by a port itself
-//! (`port_full`, `oversized`) are counted, but not traced or captured.
+//! Frames are conserved: received + copies + segments = transmitted + punted + dropped, where what
+//! the host stack sends counts as received. A drop is counted at the ingress port. Drops by a port
+//! itself (`port_full`, `oversized`) are counted, but not traced or captured.
 
 mod batches;
 mod mirror;
@@ -36,7 +36,8 @@ pub use restart::QueueHandoff;
 use rings::MAX_DEFERRED;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
-/// Packets per call of [`Pipeline::decide`], chosen so that they and their table entries fit a 32 KiB L1 cache.
+/// Packets per call of [`Pipeline::decide`], chosen so that they and their table entries fit a 32
+/// KiB L1 cache.
 const CHUNK_PACKETS: usize = 64;
 
 /// Where a port's packets are transmitted.
@@ -47,7 +48,8 @@ pub enum Placement {
     At(WorkerId),
     /// The port is a network's gateway: its packets go to heddle's internal IP stack.
     Host,
-    /// The port is a tunnel, so its packets are transmitted on the queue of the given underlay port.
+    /// The port is a tunnel, so its packets are transmitted on the queue of the given underlay
+    /// port.
     Through(PortId),
 }
 
@@ -97,8 +99,8 @@ impl<P: Pipeline> Engine<P> {
         self.port_states[port.index()] = Some(PortState { counters, tx_target: placement.into() });
     }
 
-    /// Flushes and detaches a port, and returns this worker's queue of it. Close the queue on a thread that is allowed to block: see
-    /// [`Port::close`].
+    /// Flushes and detaches a port, and returns this worker's queue of it. Close the queue on a
+    /// thread that is allowed to block: see [`Port::close`].
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
@@ -164,7 +166,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Runs a batch from `port` through the pipeline and empties it. Outgoing packets are buffered per port until [`Engine::flush`].
+    /// Runs a batch from `port` through the pipeline and empties it. Outgoing packets are buffered
+    /// per port until [`Engine::flush`].
     #[inline]
     pub fn process(&mut self, port: PortId, batch: &mut Vec<Packet>, now: Nanos) {
         self.pipeline.begin(now);
@@ -211,8 +214,8 @@ impl<P: Pipeline> Engine<P> {
         }
         self.pipeline.begin(now);
         self.pipeline.release_held();
-        // Process deferred packets in runs with the same ingress port, as the pipeline requires. Packets that are deferred again are
-        // appended to the list.
+        // Process deferred packets in runs with the same ingress port, as the pipeline requires.
+        // Packets that are deferred again are appended to the list.
         let mut remaining = self.rings.held.len();
         while remaining > 0 {
             let deferred = &mut self.rings.held;
@@ -271,8 +274,8 @@ impl<P: Pipeline> Engine<P> {
         });
     }
 
-    /// Gets the pipeline's verdicts, in chunks small enough for their prefetched cache lines to stay in L1. Packets are
-    /// processed in place and moved once, after the verdict.
+    /// Gets the pipeline's verdicts, in chunks small enough for their prefetched cache lines to
+    /// stay in L1. Packets are processed in place and moved once, after the verdict.
     #[inline(always)]
     fn compute_verdicts<T: Trace>(&mut self, batch: &mut [Packet]) {
         let in_port = batch.first().map(|packet| packet.in_port);
@@ -284,8 +287,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. The pipeline has set their `in_port` to the
-    /// tunnel.
+    /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. The
+    /// pipeline has set their `in_port` to the tunnel.
     #[inline(never)]
     fn count_tunnel_rx(&self, batch: &[Packet]) {
         for run in batch.chunk_by(|packet, next| packet.in_port == next.in_port) {
@@ -325,8 +328,8 @@ impl<P: Pipeline> Engine<P> {
         self.verdicts = verdicts;
     }
 
-    /// Sends up to `count` consecutive packets with the same egress, as long as a local queue accepts them without segmentation.
-    /// Returns the number of packets taken from `packets`.
+    /// Sends up to `count` consecutive packets with the same egress, as long as a local queue
+    /// accepts them without segmentation. Returns the number of packets taken from `packets`.
     #[inline(never)]
     fn send_consecutive(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
         let tunnel = match self.port_states.get(egress.port.index()) {
@@ -401,7 +404,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Removes the last packet from a port's transmit buffer, because egress processing has dropped it.
+    /// Removes the last packet from a port's transmit buffer, because egress processing has dropped
+    /// it.
     #[cold]
     #[inline(never)]
     fn drop_last_queued(&mut self, port: PortId, verdict: Verdict) {
@@ -435,8 +439,8 @@ impl<P: Pipeline> Engine<P> {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
         match &mut slot.tx_target {
-            // The underlay device cannot checksum or segment the inner packet, so only packets without pending offloads are queued
-            // directly.
+            // The underlay device cannot checksum or segment the inner packet, so only packets
+            // without pending offloads are queued directly.
             Target::Queue(queue) if OffloadSet::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.tx_packets.len() == BATCH {
                     queue.flush(&mut self.pool, &slot.counters);
@@ -470,8 +474,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Passes a packet to heddle's internal IP stack. `to` is that stack's port in the packet's network, and replaces the packet's
-    /// `in_port`; the original ingress port is passed alongside.
+    /// Passes a packet to heddle's internal IP stack. `to` is that stack's port in the packet's
+    /// network, and replaces the packet's `in_port`; the original ingress port is passed alongside.
     fn punt<T: Trace>(&mut self, to: PortId, mut packet: Packet) {
         let Some(host) = &mut self.rings.host else {
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);

@@ -16,7 +16,8 @@ pub(super) struct PortState {
     pub(super) tx_target: Target,
 }
 
-/// Where the engine sends a port's packets: a [`Placement`], with a transmit buffer added for a local queue.
+/// Where the engine sends a port's packets: a [`Placement`], with a transmit buffer added for a
+/// local queue.
 pub(super) enum Target {
     Queue(Box<Queue>),
     At(WorkerId),
@@ -42,9 +43,11 @@ pub(super) struct Queue {
     /// The port's offload capabilities as a bit set, for a fast check per packet.
     pub(super) accepted_offloads: OffloadSet,
     pub(super) tx_packets: Vec<Packet>,
-    /// The total length of the packets that wait for transmission. A UDP GSO batch counts its headers once per datagram.
+    /// The total length of the packets that wait for transmission. A UDP GSO batch counts its
+    /// headers once per datagram.
     pub(super) tx_bytes: u64,
-    /// The number of queued datagrams beyond one per packet. It is nonzero when a queued packet is a UDP GSO batch.
+    /// The number of queued datagrams beyond one per packet. It is nonzero when a queued packet is
+    /// a UDP GSO batch.
     pub(super) extra_datagrams: u64,
     pub(super) needs_flush: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,
@@ -94,7 +97,8 @@ impl Queue {
     }
 }
 
-/// The offload states that a port accepts ([`Capabilities::takes`]), as a bit set with one bit for each pair of [`Gso`] and [`Checksum`].
+/// The offload states that a port accepts ([`Capabilities::takes`]), as a bit set with one bit for
+/// each pair of [`Gso`] and [`Checksum`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OffloadSet(u32);
 

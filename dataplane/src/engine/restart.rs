@@ -24,8 +24,9 @@ pub struct QueueHandoff {
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Processes the packets that ports have buffered or other workers have handed over, without receiving new ones. Returns true if there
-    /// were any; some may then have been handed to other workers.
+    /// Processes the packets that ports have buffered or other workers have handed over, without
+    /// receiving new ones. Returns true if there were any; some may then have been handed to other
+    /// workers.
     pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut had_work = false;
         for port in (0..=u16::MAX).map(PortId).take(self.port_states.len()) {
@@ -68,7 +69,8 @@ impl<P: Pipeline> Engine<P> {
         descriptors.iter().map(|fd| fd.try_clone_to_owned()).collect()
     }
 
-    /// Resumes this worker's queues and frame pool after another process has used them in a hot restart.
+    /// Resumes this worker's queues and frame pool after another process has used them in a hot
+    /// restart.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, reclaim: Reclaim) {
         self.pool.take_over(ledger, reclaim);
         for slot in self.port_states.iter_mut().flatten() {

@@ -23,7 +23,8 @@ pub enum WorkerMessage {
 pub struct Punted {
     /// The ingress port.
     pub from: PortId,
-    /// The packet. Its [`Packet::in_port`] is the port of heddle's internal IP stack, which identifies the network.
+    /// The packet. Its [`Packet::in_port`] is the port of heddle's internal IP stack, which
+    /// identifies the network.
     pub packet: Packet,
 }
 
@@ -39,7 +40,8 @@ pub struct RingSender<T> {
     reserve_users: Vec<u64>,
 }
 
-/// [`RingSender::push_from`] keeps this fraction of a ring in reserve, of which one sender gets [`RESERVE_PER_SENDER`] slots.
+/// [`RingSender::push_from`] keeps this fraction of a ring in reserve, of which one sender gets
+/// [`RESERVE_PER_SENDER`] slots.
 const RESERVE_DIVISOR: usize = 4;
 const RESERVE_PER_SENDER: usize = 16;
 
@@ -107,8 +109,8 @@ pub struct Rings {
     pub held: Vec<Packet>,
 }
 
-/// The maximum numbers of packets, such as out-of-order IP fragments, that the pipeline may defer, in total and per
-/// port. A datagram has up to 45 fragments of 1,500 bytes.
+/// The maximum numbers of packets, such as out-of-order IP fragments, that the pipeline may defer,
+/// in total and per port. A datagram has up to 45 fragments of 1,500 bytes.
 pub(super) const MAX_DEFERRED: usize = 128;
 const MAX_DEFERRED_PER_PORT: usize = 64;
 

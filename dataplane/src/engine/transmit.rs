@@ -10,14 +10,16 @@ use crate::pipeline::{Egress, List, Pipeline, Trace};
 use crate::wire::checksum;
 use crate::wire::gso::{Finish, Segmentation};
 
-/// The maximum number of segments of a GSO packet, which bounds the work per packet. Kernels stay below it, since their
-/// segments have at least 8 bytes (`TCP_MIN_GSO_SIZE` of `net/tcp.h`).
+/// The maximum number of segments of a GSO packet, which bounds the work per packet. Kernels stay
+/// below it, since their segments have at least 8 bytes (`TCP_MIN_GSO_SIZE` of `net/tcp.h`).
 const MAX_SEGMENTS: usize = 8192;
 
-/// GSO segments are sent in groups of this size, so that they are still in the L1 cache when they are encrypted.
+/// GSO segments are sent in groups of this size, so that they are still in the L1 cache when they
+/// are encrypted.
 pub(super) const SEGMENTS_PER_SEND: usize = 8;
 
-/// The number of leading packets that a queue accepts, after their checksums are completed where it cannot.
+/// The number of leading packets that a queue accepts, after their checksums are completed where it
+/// cannot.
 #[inline(always)]
 pub(super) fn prepare_leading(packets: &mut [Packet], accepted: super::OffloadSet) -> usize {
     let count = packets.iter().take_while(|packet| accepted.contains(packet.offload)).count();
@@ -43,7 +45,8 @@ fn complete_checksum(packet: &mut Packet) -> bool {
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Performs in software the offload that the egress port lacks: segments a GSO packet, or completes a checksum.
+    /// Performs in software the offload that the egress port lacks: segments a GSO packet, or
+    /// completes a checksum.
     pub(super) fn offload_in_software<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
         if packet.offload.is_super() {
             return self.segment::<T>(egress, packet);
@@ -108,7 +111,8 @@ impl<P: Pipeline> Engine<P> {
         packets.consume_each(count - sent_count, |packet| self.send::<T>(egress, packet));
     }
 
-    /// Floods a packet: sends a copy to each egress in the flood list, and the original to the last one.
+    /// Floods a packet: sends a copy to each egress in the flood list, and the original to the last
+    /// one.
     #[cold]
     #[inline(never)]
     pub(super) fn replicate<T: Trace>(&mut self, flood: (SegmentId, List), packet: Packet) {
@@ -140,7 +144,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Allocates from the frame pool. If the pool is empty, flushes the transmit queues, collects the returned frames and tries again.
+    /// Allocates from the frame pool. If the pool is empty, flushes the transmit queues, collects
+    /// the returned frames and tries again.
     fn allocate_with_retry<R>(
         &mut self,
         allocate: impl Fn(&mut Pool) -> Result<R, Reason>,

@@ -77,7 +77,8 @@ fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
     let kind = info >> 24 & 0x7f;
     let count = info & 0xff_ffff;
     let data_words = match kind {
-        // BTF kinds without further data: PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG.
+        // BTF kinds without further data: PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT
+        // and TYPE_TAG.
         2 | 7..=12 | 16 | 18 => 0,
         // BTF kinds with one more word: INT, VAR and DECL_TAG.
         1 | 14 | 17 => 1,

@@ -23,7 +23,8 @@ impl DeviceId {
     const HOST_FLAG: u32 = 1 << 31;
     const PARENT: u32 = 1 << 30;
 
-    /// No kernel device: the flow is cached by a worker instead of offloaded to tc. Its frames may have any Ethernet padding.
+    /// No kernel device: the flow is cached by a worker instead of offloaded to tc. Its frames may
+    /// have any Ethernet padding.
     pub const NONE: Self = Self(0);
 
     /// The switch's end of a veth in heddle's private namespace, by its index.
@@ -36,7 +37,8 @@ impl DeviceId {
         Self(index | Self::HOST_FLAG)
     }
 
-    /// The parent device of a macvlan or ipvlan network, by its index; `None` if the index is 2^30 or more.
+    /// The parent device of a macvlan or ipvlan network, by its index; `None` if the index is 2^30
+    /// or more.
     pub const fn parent(index: u32) -> Option<Self> {
         if index < Self::PARENT { Some(Self(index | Self::HOST_FLAG | Self::PARENT)) } else { None }
     }
@@ -52,7 +54,8 @@ impl DeviceId {
     }
 }
 
-/// A flow key: a device, and the header fields of a TCP or UDP packet on it. It has the layout of `union fields` in `flows.h`.
+/// A flow key: a device, and the header fields of a TCP or UDP packet on it. It has the layout of
+/// `union fields` in `flows.h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Fields {
@@ -69,7 +72,8 @@ pub struct Fields {
     padding: u8,
     /// The source and destination IP addresses. An IPv4 address is padded with zeroes.
     addresses: [[u8; 16]; 2],
-    /// For a packet on the VXLAN device: the remote VTEP's address, [mapped] to IPv6, and the VNI with the flag [`TUNNEL_FLAG`].
+    /// For a packet on the VXLAN device: the remote VTEP's address, [mapped] to IPv6, and the VNI
+    /// with the flag [`TUNNEL_FLAG`].
     peer: [u8; 16],
     vni: u32,
     /// For a packet on a network's parent device: the VLAN tag as it is on the wire, or zeroes.
@@ -145,7 +149,8 @@ impl Fields {
         !self.ports.contains(&[0; 2])
     }
 
-    /// Whether exactly one of the two ports is a wildcard, as in a [service flow](super::ServiceFlow).
+    /// Whether exactly one of the two ports is a wildcard, as in a [service
+    /// flow](super::ServiceFlow).
     pub fn is_template(&self) -> bool {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }
@@ -181,7 +186,8 @@ impl Fields {
         [u16::from_be_bytes(self.ports[0]), u16::from_be_bytes(self.ports[1])]
     }
 
-    /// The neighbour table's key for this flow's sender, on its device, and the address that it asks for.
+    /// The neighbour table's key for this flow's sender, on its device, and the address that it
+    /// asks for.
     pub(super) fn resolution_key(self, target: IpAddr) -> Self {
         let mut key = self.link_key();
         key.macs[0] = [0; 6];
@@ -218,7 +224,8 @@ impl Segment {
     /// The length of [`Segment::write`]'s longest frame.
     pub const MAX_LEN: usize = ethernet::HEADER_LEN + TAG_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-    /// Parses a frame exactly as the tc programs do (`parse` in `packet.h`). `None` for frames that they cannot offload.
+    /// Parses a frame exactly as the tc programs do (`parse` in `packet.h`). `None` for frames that
+    /// they cannot offload.
     pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
         let (macs, rest) = <[[u8; 6]; 2]>::read_from_prefix(frame).ok()?;
         let is_tagged = device.is_parent() && Tag::outermost(frame).is_some();
@@ -323,7 +330,8 @@ impl Segment {
     }
 }
 
-/// A flow's match and action as the tc programs read them: the first fields of `struct flow` in `flows.h`.
+/// A flow's match and action as the tc programs read them: the first fields of `struct flow` in
+/// `flows.h`.
 #[derive(FromBytes, IntoBytes)]
 #[repr(C)]
 struct EncodedDecision {
@@ -344,7 +352,8 @@ const FLAG_NAT: u32 = 2;
 const FLAG_DECREMENT_TTL: u32 = 4;
 
 impl Decision {
-    /// The flow entry that rewrites the headers of `ingress` into those of `egress`, without an MSS limit.
+    /// The flow entry that rewrites the headers of `ingress` into those of `egress`, without an MSS
+    /// limit.
     pub const fn between(ingress: &Segment, egress: &Segment, mtu: u16) -> Self {
         let decrements_ttl = egress.ttl != ingress.ttl;
         Self { matched: ingress.fields, result: egress.fields, mtu, decrements_ttl, mss: u16::MAX }

@@ -9,7 +9,8 @@ use std::ptr::{self, NonNull};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 /// # Safety
-/// The type must consist of atomic integers, so that any bytes are valid and the kernel may change them at any time.
+/// The type must consist of atomic integers, so that any bytes are valid and the kernel may change
+/// them at any time.
 pub(super) unsafe trait Atomics: Sync {}
 
 #[derive(derive_more::Debug)]

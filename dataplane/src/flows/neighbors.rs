@@ -1,8 +1,9 @@
-//! The table from which the tc programs answer ARP, neighbour discovery and the probes of peers while the daemon is down. It has the layout
-//! of `struct neighbors` in `dataplane/xdp/neighbors.h`.
+//! The table from which the tc programs answer ARP, neighbour discovery and the probes of peers
+//! while the daemon is down. It has the layout of `struct neighbors` in
+//! `dataplane/xdp/neighbors.h`.
 //!
-//! Every entry follows from a flow, so a sender learns nothing that it does not use already. A key is stored only as its 64-bit hash,
-//! whose seed is secret.
+//! Every entry follows from a flow, so a sender learns nothing that it does not use already. A key
+//! is stored only as its 64-bit hash, whose seed is secret.
 //!
 //! | change of a slot | by |
 //! |---|---|
@@ -49,13 +50,14 @@ struct SharedLayout {
 unsafe impl Atomics for SharedLayout {}
 
 impl Neighbor {
-    /// Tells the sender of the packets `matched` that `address` is at their destination MAC address.
+    /// Tells the sender of the packets `matched` that `address` is at their destination MAC
+    /// address.
     pub fn address(matched: &Fields, address: IpAddr) -> Self {
         Self { key: matched.resolution_key(address), mac: matched.mac_addresses()[1] }
     }
 
-    /// Confirms any address that the sender of the packets `matched` asks their destination MAC address for. That keeps its entry for a
-    /// router whose address is unknown.
+    /// Confirms any address that the sender of the packets `matched` asks their destination MAC
+    /// address for. That keeps its entry for a router whose address is unknown.
     pub fn next_hop(matched: &Fields) -> Self {
         Self { key: matched.link_key(), mac: matched.mac_addresses()[1] }
     }

@@ -23,7 +23,8 @@ use super::btf::Btf;
 use super::services::ServiceTable;
 use super::table::Table;
 
-/// The bpffs subdirectory of the pinned maps. Its version suffix must change with the layout of an existing map.
+/// The bpffs subdirectory of the pinned maps. Its version suffix must change with the layout of an
+/// existing map.
 const PIN_DIRECTORY: &str = "flows-1";
 const TABLE_MAP: &str = "table";
 const VETH_FILTER: &str = "heddle_filter";
@@ -32,14 +33,16 @@ const PARENT_FILTER: &str = "heddle_lan";
 const GUEST_FILTER: &str = "heddle_vm_match";
 const GUEST_CLASSIFIER: &str = "heddle_vm";
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-/// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that the loader replaces by its offset.
+/// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that
+/// the loader replaces by its offset.
 const SKB_MEMBERS: [(&str, i32); 3] =
     [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
 
 static FLOWS_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
 
-/// The tc programs that have a variant for service flows, each with the program array and index through which it tail-calls that variant.
+/// The tc programs that have a variant for service flows, each with the program array and index
+/// through which it tail-calls that variant.
 const TRACKING_PROGRAMS: [(&str, &str, u32); 3] = [
     ("heddle_veth", "classifiers", 0),
     ("heddle_tunnel", "classifiers", 1),
@@ -53,9 +56,11 @@ pub struct Programs {
     /// The lazily loaded programs, by name.
     program_fds: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
     table: Arc<Table>,
-    /// The bit offsets of [`SKB_MEMBERS`] in `struct sk_buff`; `None` if the kernel does not let programs read them.
+    /// The bit offsets of [`SKB_MEMBERS`] in `struct sk_buff`; `None` if the kernel does not let
+    /// programs read them.
     skb_layout: Option<[i32; 3]>,
-    /// A lock that keeps the clean-up of stale BPF pins from removing the maps: see [`Pins::share`].
+    /// A lock that keeps the clean-up of stale BPF pins from removing the maps: see
+    /// [`Pins::share`].
     _lock: Option<File>,
 }
 
@@ -70,9 +75,11 @@ pub enum Hook {
     Parent,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
-    /// heddle's end of the transit veth, which carries offloaded packets between heddle's namespace and the host's.
+    /// heddle's end of the transit veth, which carries offloaded packets between heddle's namespace
+    /// and the host's.
     TransitInner,
-    /// The host's end of the transit veth, which carries offloaded packets between the host's namespace and heddle's.
+    /// The host's end of the transit veth, which carries offloaded packets between the host's
+    /// namespace and heddle's.
     TransitOuter,
 }
 
@@ -94,8 +101,9 @@ pub enum Error {
 }
 
 impl Programs {
-    /// Opens the flow offload programs, reusing the maps that an earlier process has pinned, if any. `seed` must be
-    /// random. Without `pins`, the maps are new and are freed with their last user.
+    /// Opens the flow offload programs, reusing the maps that an earlier process has pinned, if
+    /// any. `seed` must be random. Without `pins`, the maps are new and are freed with their last
+    /// user.
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(PIN_DIRECTORY));
         let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
@@ -118,8 +126,8 @@ impl Programs {
         Ok(programs)
     }
 
-    /// Whether the tc programs validate the offsets of partial checksums from containers. Packets with invalid offsets take the slow path,
-    /// which drops them.
+    /// Whether the tc programs validate the offsets of partial checksums from containers. Packets
+    /// with invalid offsets take the slow path, which drops them.
     pub const fn validates_checksums(&self) -> bool {
         self.skb_layout.is_some()
     }
@@ -150,8 +158,9 @@ impl Programs {
         &self.table
     }
 
-    /// Enables [service flows](super::ServiceFlow) in the veth and tunnel programs, with the BPF array `conntrack` as their conntrack
-    /// table. Loading takes over 100 ms, and the programs stay loaded after the process exits.
+    /// Enables [service flows](super::ServiceFlow) in the veth and tunnel programs, with the BPF
+    /// array `conntrack` as their conntrack table. Loading takes over 100 ms, and the programs stay
+    /// loaded after the process exits.
     pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
         let open_map = |name: &str, shape| match self.object.maps.get(name) {
             Some(map) => fcntl_dupfd_cloexec(map, 0),
@@ -170,7 +179,8 @@ impl Programs {
         Ok(ServiceTable::mmap(map_of(&object, "services")?)?)
     }
 
-    /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process, which releases their conntrack table.
+    /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process,
+    /// which releases their conntrack table.
     pub fn stop_tracking(&self) -> Result<(), Error> {
         TRACKING_PROGRAMS.into_iter().try_for_each(|(_, array, index)| {
             Ok(bpf::set_program(map_of(&self.object, array)?, index, None)
@@ -183,7 +193,8 @@ impl Programs {
         self.program(VETH_FILTER)
     }
 
-    /// The socket filter for a parent device's packet sockets. It hides offloaded packets and the host's own frames.
+    /// The socket filter for a parent device's packet sockets. It hides offloaded packets and the
+    /// host's own frames.
     pub fn parent_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(PARENT_FILTER)
     }
@@ -193,14 +204,15 @@ impl Programs {
         self.program(GUEST_FILTER)
     }
 
-    /// Attaches the program for a guest's TAP, ahead of its other tc filters. In flows, the TAP is a [parent](super::DeviceId::parent).
+    /// Attaches the program for a guest's TAP, ahead of its other tc filters. In flows, the TAP is
+    /// a [parent](super::DeviceId::parent).
     pub fn attach_guest(&self, netlink: &mut Netlink, index: u32) -> Result<(), Error> {
         let program = self.program(GUEST_CLASSIFIER)?;
         Ok(netlink.set_first_classifier(index, 1, program, GUEST_CLASSIFIER)?)
     }
 
-    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, to match heddle's packet sockets, which also see
-    /// frames before those filters.
+    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, to match
+    /// heddle's packet sockets, which also see frames before those filters.
     pub fn attach_parent(
         &self,
         netlink: &mut Netlink,
@@ -218,9 +230,11 @@ impl Programs {
         Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program_name())?)
     }
 
-    /// Like [`Programs::attach`], for an end of the transit veth in this thread's namespace. It uses tcx if the kernel supports it, which
-    /// makes a connection to a published port 1 to 2 % cheaper. Other devices use `cls_bpf`: on host devices the administrator's filters
-    /// must run first, and on container veths a tcx attachment's RCU grace period would delay each container's start.
+    /// Like [`Programs::attach`], for an end of the transit veth in this thread's namespace. It
+    /// uses tcx if the kernel supports it, which makes a connection to a published port 1 to 2 %
+    /// cheaper. Other devices use `cls_bpf`: on host devices the administrator's filters must run
+    /// first, and on container veths a tcx attachment's RCU grace period would delay each
+    /// container's start.
     pub fn attach_transit(
         &self,
         netlink: &mut Netlink,
@@ -291,7 +305,8 @@ fn skb_layout() -> Option<[i32; 3]> {
     let btf = Btf::parse(&bytes)?;
     let offset_of = |name| i32::try_from(btf.bit_offset("sk_buff", name)?).ok();
     let [start, frame, state] = SKB_MEMBERS.map(|(name, _)| offset_of(name));
-    // Require `csum_offset` to follow `csum_start` directly, because the program reads both in one load.
+    // Require `csum_offset` to follow `csum_start` directly, because the program reads both in one
+    // load.
     (offset_of("csum_offset")? == start? + 16).then_some([start?, frame?, state?])
 }
 

@@ -1,8 +1,10 @@
-//! Service flows: one offloaded flow for all TCP connections of a client to a service or backend. The client's port is a wildcard.
+//! Service flows: one offloaded flow for all TCP connections of a client to a service or backend.
+//! The client's port is a wildcard.
 //!
-//! A service flow holds no per-connection state. The tc programs (`dataplane/xdp/services.h`) look up and update each packet's entry in the
-//! workers' conntrack table. For a SYN, they pick a backend from the service's Maglev table and add the entry before forwarding. A flow for
-//! a single connection takes precedence over a service flow.
+//! A service flow holds no per-connection state. The tc programs (`dataplane/xdp/services.h`) look
+//! up and update each packet's entry in the workers' conntrack table. For a SYN, they pick a
+//! backend from the service's Maglev table and add the entry before forwarding. A flow for a single
+//! connection takes precedence over a service flow.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,8 +22,9 @@ use crate::time::Nanos;
 pub enum ServiceFlow {
     /// Forwards connections that this host does not track.
     Stateless,
-    /// Looks up or creates a packet's conntrack entry, which then selects the [`ServiceFlow::Tracked`] flow that forwards the packet. A
-    /// lookup flow forwards nothing itself; its byte counter counts the conntrack entries that it created.
+    /// Looks up or creates a packet's conntrack entry, which then selects the
+    /// [`ServiceFlow::Tracked`] flow that forwards the packet. A lookup flow forwards nothing
+    /// itself; its byte counter counts the conntrack entries that it created.
     Lookup {
         /// The network segment to which the conntrack entries belong.
         segment: SegmentId,
@@ -30,9 +33,11 @@ pub enum ServiceFlow {
     },
     /// Forwards the connections whose conntrack entries have the same NAT translation as this flow.
     Tracked {
-        /// The address that selects this flow: the backend's for requests, and the service's for replies.
+        /// The address that selects this flow: the backend's for requests, and the service's for
+        /// replies.
         selector: SocketAddr,
-        /// The last 64-bit word of the matching conntrack entries, which holds their MAC address and timeout.
+        /// The last 64-bit word of the matching conntrack entries, which holds their MAC address
+        /// and timeout.
         last_word: u64,
     },
 }
@@ -43,7 +48,8 @@ pub enum ServiceFlow {
 pub enum Backends {
     /// All connections go to this single backend.
     One(SocketAddr),
-    /// The Maglev table with this index selects the backend: see [`ServiceTable::set_maglev_table`].
+    /// The Maglev table with this index selects the backend: see
+    /// [`ServiceTable::set_maglev_table`].
     Ring(usize),
 }
 
@@ -83,7 +89,8 @@ impl ServiceTable {
         Mapping::new(array).map(Self)
     }
 
-    /// Tells the tc programs the conntrack table's parameters. Call it before installing a service flow.
+    /// Tells the tc programs the conntrack table's parameters. Call it before installing a service
+    /// flow.
     pub fn set_conntrack(&self, parameters: [u64; Self::CONNTRACK_WORDS]) {
         self.0
             .conntrack
@@ -92,14 +99,16 @@ impl ServiceTable {
             .for_each(|(word, value)| word.store(value, Relaxed));
     }
 
-    /// Synchronises the tc programs' conntrack clock: `now` corresponds to the `CLOCK_MONOTONIC` time `clock`. Two seconds after the last
-    /// call, the programs assume that the daemon is down, and stop ordering packets behind those queued for a worker.
+    /// Synchronises the tc programs' conntrack clock: `now` corresponds to the `CLOCK_MONOTONIC`
+    /// time `clock`. Two seconds after the last call, the programs assume that the daemon is down,
+    /// and stop ordering packets behind those queued for a worker.
     pub fn set_time(&self, now: Nanos, clock: Nanos) {
         self.0.clock_offset_ns.store(now.0.wrapping_sub(clock.0), Relaxed);
         self.0.backlog_expiry_ns.store(clock.0 + 2 * Nanos::SECOND.0, Relaxed);
     }
 
-    /// Sends connections with this client port to the slow path, because a backend may be listening on that port.
+    /// Sends connections with this client port to the slow path, because a backend may be listening
+    /// on that port.
     pub fn exclude_port(&self, port: u16) {
         let word = &self.0.backend_ports[usize::from(port / 64)];
         let bit = 1 << (port % 64);
@@ -109,8 +118,8 @@ impl ServiceTable {
         }
     }
 
-    /// Fills a Maglev table, which no flow may be using. `selectors` has each backend's [hash](super::Table::socket_hash), and `owners` has
-    /// each slot's backend index.
+    /// Fills a Maglev table, which no flow may be using. `selectors` has each backend's
+    /// [hash](super::Table::socket_hash), and `owners` has each slot's backend index.
     pub fn set_maglev_table(
         &self,
         number: usize,

@@ -91,7 +91,8 @@ struct Slot {
     admission: AtomicU64,
     events: AtomicU64,
     notes: Notes,
-    /// For [`Admission::WithSynAck`], the slot index and tag of the client's flow; for a [`ServiceFlow`], the fields of its variant.
+    /// For [`Admission::WithSynAck`], the slot index and tag of the client's flow; for a
+    /// [`ServiceFlow`], the fields of its variant.
     parameters: [AtomicU64; 2],
 }
 
@@ -103,8 +104,8 @@ pub struct Notes {
     pub packets: AtomicU64,
     /// The flow's bytes that the control thread has already added to the port counters.
     pub bytes: AtomicU64,
-    /// When the control thread last saw the flow's counters change, in nanoseconds of `CLOCK_MONOTONIC`. Once the lease has expired, the tc
-    /// programs write it.
+    /// When the control thread last saw the flow's counters change, in nanoseconds of
+    /// `CLOCK_MONOTONIC`. Once the lease has expired, the tc programs write it.
     pub changed_ns: AtomicU64,
     /// Flags for the code that installs flows. The table does not interpret them.
     pub flags: AtomicU64,
@@ -125,7 +126,8 @@ pub enum Admission {
     TemplateWithReply,
 }
 
-/// The kinds of packets that the kernel's fast path has forwarded for a connection, and that heddle's conntrack has not seen yet.
+/// The kinds of packets that the kernel's fast path has forwarded for a connection, and that
+/// heddle's conntrack has not seen yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Events {
@@ -133,7 +135,8 @@ pub struct Events {
     pub has_data: bool,
     /// Whether a packet with FIN was forwarded.
     pub has_fin: bool,
-    /// Whether the fast path forwarded the connection's first SYN-ACK, in the reverse direction, before this flow's data or FIN.
+    /// Whether the fast path forwarded the connection's first SYN-ACK, in the reverse direction,
+    /// before this flow's data or FIN.
     pub follows_syn_ack: bool,
 }
 
@@ -155,7 +158,8 @@ pub struct Entry<'t> {
 }
 
 impl Table {
-    /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace side.
+    /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace
+    /// side.
     ///
     /// # Errors
     /// If there is no memory or descriptor.
@@ -169,7 +173,8 @@ impl Table {
         Self::mmap(flows.as_fd(), neighbors.as_fd(), seed)
     }
 
-    /// Maps the BPF arrays of the flows and of their neighbours. A new table is initialised with the hash seed `seed`, which must be random.
+    /// Maps the BPF arrays of the flows and of their neighbours. A new table is initialised with
+    /// the hash seed `seed`, which must be random.
     pub(super) fn mmap(
         flows: BorrowedFd<'_>,
         neighbors: BorrowedFd<'_>,
@@ -186,13 +191,14 @@ impl Table {
         Mapping::<SharedLayout>::new(flows).map(|shared| shared.lease_ns.store(0, Release))
     }
 
-    /// The entries with which the tc programs answer the senders of these flows while the daemon is down.
+    /// The entries with which the tc programs answer the senders of these flows while the daemon is
+    /// down.
     pub const fn neighbors(&self) -> &NeighborTable {
         &self.neighbors
     }
 
-    /// Allows the tc programs to admit new TCP connections until the `CLOCK_MONOTONIC` time `until`. After that, they forward only those
-    /// that exist. Zero ends all flows.
+    /// Allows the tc programs to admit new TCP connections until the `CLOCK_MONOTONIC` time
+    /// `until`. After that, they forward only those that exist. Zero ends all flows.
     pub fn lease(&self, until: Nanos) {
         self.shared.lease_ns.store(until.0, Release);
     }
@@ -202,14 +208,16 @@ impl Table {
         Nanos(self.shared.lease_ns.load(Relaxed))
     }
 
-    /// Sets the device indices of the transit veth, which links heddle's namespace to the host's: first heddle's end, then the host's.
+    /// Sets the device indices of the transit veth, which links heddle's namespace to the host's:
+    /// first heddle's end, then the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
         for (field, end) in self.shared.transit_ifindices.iter().zip(ends) {
             field.store(end.into(), Release);
         }
     }
 
-    /// Sets the local VXLAN endpoint, and the index of the TAP that passes tunnel packets without a matching flow to the workers.
+    /// Sets the local VXLAN endpoint, and the index of the TAP that passes tunnel packets without a
+    /// matching flow to the workers.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
         for (field, word) in self.shared.underlay.iter().zip([high, low, tap.into()]) {
@@ -239,7 +247,8 @@ impl Table {
             .or_else(|| self.find_exact(fields, hash.exact_ports))
     }
 
-    /// The live flow for a packet's connection and direction, ignoring the DSCP. The tc programs support only one such flow.
+    /// The live flow for a packet's connection and direction, ignoring the DSCP. The tc programs
+    /// support only one such flow.
     pub fn find_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
         let mut entries = self.entries_with_hash(self.hash(fields).exact_ports);
         entries.find(|entry| entry.decision().matched.without_dscp() == fields.without_dscp())
@@ -261,8 +270,9 @@ impl Table {
         )
     }
 
-    /// Installs the reverse flow for a SYN that is about to be sent. The flow stays inactive until the SYN-ACK arrives, which is then
-    /// recorded as an [event](Events::follows_syn_ack) of the `request` flow.
+    /// Installs the reverse flow for a SYN that is about to be sent. The flow stays inactive until
+    /// the SYN-ACK arrives, which is then recorded as an [event](Events::follows_syn_ack) of the
+    /// `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
         let hash = self.bucket_hash(&decision.matched);
         let request_slot = [request.index as u64, request.tag_value];
@@ -290,15 +300,16 @@ impl Table {
         self.find_exact(fields, self.service_hash(fields, kind)).is_some()
     }
 
-    /// Revokes all service flows. If a tc program adds a conntrack entry concurrently, the entry is either visible after this call or
-    /// removed again by the program.
+    /// Revokes all service flows. If a tc program adds a conntrack entry concurrently, the entry is
+    /// either visible after this call or removed again by the program.
     pub fn retire_service_flows(&self) {
         self.entries().filter(Entry::is_service_flow).for_each(|entry| entry.retire());
         fence(SeqCst);
     }
 
-    /// Hashes a socket address into the key by which the tc programs find its [`ServiceFlow::Tracked`] flow. The top bit is set, so the
-    /// hash cannot be mistaken for a Maglev table's index.
+    /// Hashes a socket address into the key by which the tc programs find its
+    /// [`ServiceFlow::Tracked`] flow. The top bit is set, so the hash cannot be mistaken for a
+    /// Maglev table's index.
     pub fn socket_hash(&self, socket: SocketAddr) -> u64 {
         let halves: [[u8; 8]; 2] = zerocopy::transmute!(mapped(socket.ip()));
         let words = halves.map(u64::from_be_bytes).into_iter().chain([socket.port().into()]);
@@ -351,8 +362,8 @@ impl Table {
         true
     }
 
-    /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
-    /// delays its flow's activation.
+    /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that
+    /// the packet no longer delays its flow's activation.
     pub fn complete_miss(&self, FlowHash { backlog_row, any_ports, exact_ports }: FlowHash) {
         for hash in [any_ports, exact_ports] {
             let backlog_column = (hash >> 56) as usize;
@@ -362,8 +373,9 @@ impl Table {
         }
     }
 
-    /// Resets each slow-path backlog counter that has not changed since the last call: its packets were dropped by a full socket, so no
-    /// worker will ever count them. `previous` stores the counters between calls.
+    /// Resets each slow-path backlog counter that has not changed since the last call: its packets
+    /// were dropped by a full socket, so no worker will ever count them. `previous` stores the
+    /// counters between calls.
     pub fn reset_stalled_backlogs(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared.backlogs;
         previous.resize(backlogs.len(), 0);
@@ -387,7 +399,8 @@ impl Table {
             .filter(|entry| entry.tag_value & STATE_MASK >= TAG_LIVE)
     }
 
-    /// Frees the slots that a killed process left half-written. No worker may insert flows during this call.
+    /// Frees the slots that a killed process left half-written. No worker may insert flows during
+    /// this call.
     pub fn recover(&self) {
         for tag in self.shared.tags.iter().filter(|tag| tag.load(Relaxed) == TAG_CLAIMED) {
             tag.store(TAG_FREE, Relaxed);
@@ -444,7 +457,8 @@ impl<'t> Entry<'t> {
         self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & EVENT_MASK == 0
     }
 
-    /// Returns the packets and bytes that the flow has forwarded since the last call, and adds them to the totals in its [`Notes`].
+    /// Returns the packets and bytes that the flow has forwarded since the last call, and adds them
+    /// to the totals in its [`Notes`].
     pub fn take_counts(&self) -> (u64, u64) {
         let take_count = |new: &AtomicU64, total: &AtomicU64| {
             let count = if new.load(Relaxed) == 0 { 0 } else { new.swap(0, Relaxed) };
@@ -455,7 +469,8 @@ impl<'t> Entry<'t> {
         (take_count(packets, &notes.packets), take_count(bytes, &notes.bytes))
     }
 
-    /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow with wildcard ports.
+    /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow
+    /// with wildcard ports.
     pub fn fin_flag(&self) -> u8 {
         self.slot.events.load(Relaxed).to_le_bytes()[0]
     }
@@ -481,8 +496,9 @@ impl<'t> Entry<'t> {
         self.slot.admission.load(Relaxed) == Admission::WithSynAck as u64
     }
 
-    /// Passes the TCP events since the last call to `replay`, if there are any. With concurrent callers, each data or FIN event is
-    /// delivered to only one. The SYN-ACK event is delivered to all until one has replayed it, because conntrack must see it first.
+    /// Passes the TCP events since the last call to `replay`, if there are any. With concurrent
+    /// callers, each data or FIN event is delivered to only one. The SYN-ACK event is delivered to
+    /// all until one has replayed it, because conntrack must see it first.
     #[inline]
     pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
         let event_bits = &self.slot.events;

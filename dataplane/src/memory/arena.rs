@@ -20,7 +20,8 @@ use crate::shm::HUGE_PAGE_BYTES;
 /// The numbers of packet buffers (slots) in the arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
-    /// The number of threads with their own buffer pool, at most 256: the workers and heddle's internal IP stack.
+    /// The number of threads with their own buffer pool, at most 256: the workers and heddle's
+    /// internal IP stack.
     pub owners: u16,
     /// The number of 4 KiB buffers in each pool.
     pub small: usize,
@@ -29,7 +30,8 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// The buffer counts that fit `budget` bytes: a third of the memory in small buffers, the rest in large ones.
+    /// The buffer counts that fit `budget` bytes: a third of the memory in small buffers, the rest
+    /// in large ones.
     pub fn within(budget: usize, owners: u16) -> Self {
         let owner_bytes = budget / usize::from(owners.max(1));
         Self { owners, small: owner_bytes / 3 / SMALL_BYTES, runs: owner_bytes / 3 * 2 / RUN_BYTES }
@@ -69,7 +71,8 @@ pub struct Arena {
     mapped_bytes: usize,
     geometry: Geometry,
     memfd: OwnedFd,
-    /// The number of free buffers in pools that have been dropped. The arena is unmapped only if that accounts for all its buffers.
+    /// The number of free buffers in pools that have been dropped. The arena is unmapped only if
+    /// that accounts for all its buffers.
     slots_of_dropped_pools: AtomicUsize,
 }
 
@@ -101,8 +104,8 @@ impl Arena {
         Ok(Pool::for_all_owners(&arena, frames))
     }
 
-    /// Maps the packet memory of another process, which has the same buffer counts. The pools are empty until they [take
-    /// over](Pool::take_over) that process's frames.
+    /// Maps the packet memory of another process, which has the same buffer counts. The pools are
+    /// empty until they [take over](Pool::take_over) that process's frames.
     ///
     /// # Errors
     /// [`ArenaError`] when it is too small, or the kernel refuses.
@@ -146,7 +149,8 @@ impl Arena {
         (offset < self.geometry.bytes()).then_some(offset)
     }
 
-    /// The index of the buffer that contains a byte offset: small buffers come first, then large ones.
+    /// The index of the buffer that contains a byte offset: small buffers come first, then large
+    /// ones.
     #[inline(always)]
     pub(super) fn slot_at(&self, offset: usize) -> Option<usize> {
         let chunk = offset / SMALL_BYTES;
@@ -168,7 +172,8 @@ impl Arena {
     /// Recreates the owning [`Frame`] of the buffer that contains `offset`.
     ///
     /// # Safety
-    /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its earlier `Frame`, which no longer exists.
+    /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its earlier `Frame`, which
+    /// no longer exists.
     #[inline(always)]
     pub(super) unsafe fn frame_at(&self, offset: usize, tag: u16) -> Frame {
         let start = self.slot_at(offset).map_or(0, |slot| self.slot_offset(slot));
@@ -190,7 +195,8 @@ impl Arena {
     /// Creates the owning [`Frame`] of a buffer in the pool of `owner`.
     ///
     /// # Safety
-    /// `slot` is in the [`Arena::slot_ranges`] of that owner, and no `Frame` for it exists in this process.
+    /// `slot` is in the [`Arena::slot_ranges`] of that owner, and no `Frame` for it exists in this
+    /// process.
     pub(super) unsafe fn frame_for_slot(&self, slot: usize, owner: WorkerId) -> Frame {
         let size = if slot < self.small_slot_count() { Size::Small } else { Size::Run };
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
@@ -203,12 +209,14 @@ impl Arena {
         usize::from(self.geometry.owners) * self.geometry.small
     }
 
-    /// Records the free buffers of a pool that is being dropped, so that the arena can tell whether it is safe to unmap.
+    /// Records the free buffers of a pool that is being dropped, so that the arena can tell whether
+    /// it is safe to unmap.
     pub(super) fn count_dropped_pool(&self, slots: usize) {
         self.slots_of_dropped_pools.fetch_add(slots, Ordering::AcqRel);
     }
 
-    /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails unless the whole size can be reserved.
+    /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails
+    /// unless the whole size can be reserved.
     fn map_pages(geometry: Geometry, bytes: usize, kind: MemfdFlags) -> Result<Self, ArenaError> {
         let to_error = |step| move |source| ArenaError::System { bytes, step, source };
         let memfd = rustix::fs::memfd_create("heddle-packets", MemfdFlags::CLOEXEC | kind)
@@ -235,7 +243,8 @@ impl Arena {
 
     /// Creates the one owning [`Frame`] of each small and each large buffer in the pool of `owner`.
     fn create_frames(&self, owner: WorkerId) -> (Vec<Frame>, Vec<Frame>) {
-        // SAFETY: every slot has one owner, a memfd is zeroed, and `create_frames` runs once per owner.
+        // SAFETY: every slot has one owner, a memfd is zeroed, and `create_frames` runs once per
+        // owner.
         let new_frame = |slot| unsafe { self.frame_for_slot(slot, owner) };
         self.slot_ranges(owner).map(|slots| slots.map(new_frame).collect()).into()
     }
@@ -244,8 +253,8 @@ impl Arena {
 impl Drop for Arena {
     fn drop(&mut self) {
         if *self.slots_of_dropped_pools.get_mut() == self.slot_count() {
-            // SAFETY: every frame was free in a dropped pool, so no `Frame` for the range exists. An error would only
-            // leave the range mapped.
+            // SAFETY: every frame was free in a dropped pool, so no `Frame` for the range exists.
+            // An error would only leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };
         }
     }

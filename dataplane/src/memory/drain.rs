@@ -13,15 +13,16 @@ pub fn drain_each(batch: &mut Vec<Packet>, visit: impl FnMut(Packet)) {
     Drain::new(batch).consume_each(count, visit);
 }
 
-/// Owns the remaining packets of a batch, like `vec::Drain`. Packets that are never taken leak their buffers.
+/// Owns the remaining packets of a batch, like `vec::Drain`. Packets that are never taken leak
+/// their buffers.
 pub(crate) struct Drain<'b>(&'b mut [Packet]);
 
 impl<'b> Drain<'b> {
     #[inline(always)]
     pub(crate) fn new(batch: &'b mut Vec<Packet>) -> Self {
         let length = batch.len();
-        // SAFETY: the first `length` packets stay initialised, and the vector no longer owns them. It
-        // is borrowed for as long as the slice.
+        // SAFETY: the first `length` packets stay initialised, and the vector no longer owns them.
+        // It is borrowed for as long as the slice.
         unsafe {
             batch.set_len(0);
             Self(std::slice::from_raw_parts_mut(batch.as_mut_ptr(), length))

@@ -8,7 +8,8 @@ use crate::ids::WorkerId;
 /// The size of a small packet buffer: one UMEM chunk, of the largest size that AF_XDP supports.
 pub const SMALL_BYTES: usize = 4096;
 
-/// The size of a large packet buffer (a *run* of adjacent UMEM chunks), which holds a 64 KiB GSO packet with headroom and tailroom.
+/// The size of a large packet buffer (a *run* of adjacent UMEM chunks), which holds a 64 KiB GSO
+/// packet with headroom and tailroom.
 pub const RUN_BYTES: usize = 17 * SMALL_BYTES;
 
 /// The two size classes of packet buffers.
@@ -33,8 +34,9 @@ impl Size {
 
 /// An owning 8-byte handle to one packet buffer (*slot*).
 ///
-/// It stores the buffer's address. Buffers are 4 KiB-aligned, so the low bits hold the owning worker and the size class. Dropping a frame
-/// leaks its buffer but is safe: the arena stays mapped while any frame is outstanding.
+/// It stores the buffer's address. Buffers are 4 KiB-aligned, so the low bits hold the owning
+/// worker and the size class. Dropping a frame leaks its buffer but is safe: the arena stays mapped
+/// while any frame is outstanding.
 #[derive(derive_more::Debug)]
 #[must_use = "a frame that is dropped is a slot lost: give it back to a pool"]
 #[debug("Frame({:?} at {:p}, home {})", self.size(), self.start(), self.home())]

@@ -1,5 +1,6 @@
-//! Tracks the UMEM frames that are lent to the kernel. The ledger records which AF_XDP socket has each buffer (*slot*),
-//! so that an address returned by the kernel becomes an owning [`Frame`] (the slot's *token*) at most once.
+//! Tracks the UMEM frames that are lent to the kernel. The ledger records which AF_XDP socket has
+//! each buffer (*slot*), so that an address returned by the kernel becomes an owning [`Frame`] (the
+//! slot's *token*) at most once.
 //!
 //! Rings to the kernel carry addresses, which can be forged; a [`Frame`] proves exclusive ownership
 //! of its slot. Lending a frame records it here and consumes its token. A returned address yields a
@@ -33,7 +34,8 @@ use crate::shm::SharedLines;
 use crate::shm::{Layout, SharedError};
 use crate::sync::{AtomicU64, Ordering};
 
-/// The ledger's shared-memory format, with one word per packet buffer. Changing the buffer sizes also requires a new version.
+/// The ledger's shared-memory format, with one word per packet buffer. Changing the buffer sizes
+/// also requires a new version.
 #[cfg(not(loom))]
 const LEDGER_LAYOUT: Layout = Layout { name: *b"heddlPKT", version: 1 };
 
@@ -51,14 +53,16 @@ pub enum Purpose {
 pub enum Return {
     /// The kernel has returned all descriptors of the buffer, so the caller owns this frame again.
     Frame(Frame),
-    /// The buffer was submitted as several descriptors, and the kernel has not returned all of them yet.
+    /// The buffer was submitted as several descriptors, and the kernel has not returned all of them
+    /// yet.
     Part,
     /// The slot was not given to the kernel on this socket and ring.
     Foreign,
 }
 
-/// The ID under which the ledger records the frames that one AF_XDP socket has given to the kernel. IDs are unique, so `&mut Borrower`
-/// gives exclusive access to those entries. Do not use it while another process owns the socket ([`Ledger::borrower_again`]).
+/// The ID under which the ledger records the frames that one AF_XDP socket has given to the kernel.
+/// IDs are unique, so `&mut Borrower` gives exclusive access to those entries. Do not use it while
+/// another process owns the socket ([`Ledger::borrower_again`]).
 #[derive(Debug)]
 pub struct Borrower(u64);
 
@@ -79,7 +83,8 @@ pub struct Lent(HashMap<u64, [u32; 2]>);
 #[derive(Debug)]
 pub struct Ledger {
     arena: Arc<Arena>,
-    /// One ownership entry per packet buffer. The first word of the header holds the last allocated owner ID.
+    /// One ownership entry per packet buffer. The first word of the header holds the last allocated
+    /// owner ID.
     table: SharedLines,
     /// The ownership entry that marks a buffer as held by this process, rather than by the kernel.
     this_process_entry: u64,
@@ -102,7 +107,8 @@ impl Ledger {
         Ok(Self { arena, table, this_process_entry: 0 })
     }
 
-    /// Maps another process's ledger, for an arena that was [taken over](Arena::take_over) from that process.
+    /// Maps another process's ledger, for an arena that was [taken over](Arena::take_over) from
+    /// that process.
     ///
     /// # Errors
     /// [`SharedError`] if the file is not a ledger.
@@ -114,7 +120,8 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// The memfd that another process can map in a hot restart; `None` for a ledger in private memory.
+    /// The memfd that another process can map in a hot restart; `None` for a ledger in private
+    /// memory.
     #[cfg(not(loom))]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
         self.table.fd()
@@ -130,19 +137,20 @@ impl Ledger {
         Borrower(self.next_id())
     }
 
-    /// Recreates the owner ID of another process's AF_XDP socket from its [number](Borrower::number). That process must
-    /// stop using the socket.
+    /// Recreates the owner ID of another process's AF_XDP socket from its
+    /// [number](Borrower::number). That process must stop using the socket.
     pub fn borrower_again(&self, number: u64) -> Borrower {
         Borrower(number)
     }
 
-    /// Allocates an owner ID. Sockets and processes draw from the same ID space, in which zero is reserved for the first process.
+    /// Allocates an owner ID. Sockets and processes draw from the same ID space, in which zero is
+    /// reserved for the first process.
     fn next_id(&self) -> u64 {
         self.table.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Records that a frame goes to the kernel as `parts` ring descriptors (at least one), which complete separately.
-    /// Returns the buffer's byte offset in the arena.
+    /// Records that a frame goes to the kernel as `parts` ring descriptors (at least one), which
+    /// complete separately. Returns the buffer's byte offset in the arena.
     ///
     /// # Errors
     /// Returns the frame if it belongs to another arena.
@@ -162,7 +170,8 @@ impl Ledger {
         Ok(start)
     }
 
-    /// Takes back one ring descriptor that the kernel has returned, given any address inside its buffer.
+    /// Takes back one ring descriptor that the kernel has returned, given any address inside its
+    /// buffer.
     #[inline]
     pub fn reclaim(&self, from: &mut Borrower, purpose: Purpose, address: usize) -> Return {
         let Some(entry) = self.entry_at(address) else { return Return::Foreign };
@@ -178,8 +187,8 @@ impl Ledger {
         Return::Frame(self.recreate_frame(address, entry_value))
     }
 
-    /// Takes back all frames that a socket has on its fill or transmit ring, including incomplete descriptors. The
-    /// socket must be closed, so that the kernel no longer uses them.
+    /// Takes back all frames that a socket has on its fill or transmit ring, including incomplete
+    /// descriptors. The socket must be closed, so that the kernel no longer uses them.
     pub fn reclaim_all(&self, from: &mut Borrower, purpose: Purpose, mut give: impl FnMut(Frame)) {
         for (slot, entry) in self.entries().enumerate() {
             let entry_value = entry.load(Ordering::Relaxed);
@@ -197,8 +206,9 @@ impl Ledger {
         }
     }
 
-    /// Takes over one pool's buffers from the other process of a hot restart, each buffer at most once. While that process still runs,
-    /// only [`Reclaim::Free`] is safe, because it may write to the other buffers.
+    /// Takes over one pool's buffers from the other process of a hot restart, each buffer at most
+    /// once. While that process still runs, only [`Reclaim::Free`] is safe, because it may write to
+    /// the other buffers.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slot_ranges(owner).into_iter().flatten() {
             let Some(entry) = self.slot_entry(slot) else { return };
@@ -212,8 +222,8 @@ impl Ledger {
             };
             if is_reclaimable {
                 entry.store(self.this_process_entry, Ordering::Relaxed);
-                // SAFETY: if this process had a `Frame` for the buffer, its entry would be `this_process_entry` or name a
-                // socket. From now on it is `this_process_entry`.
+                // SAFETY: if this process had a `Frame` for the buffer, its entry would be
+                // `this_process_entry` or name a socket. From now on it is `this_process_entry`.
                 give(unsafe { self.arena.frame_for_slot(slot, owner) });
             }
         }
@@ -258,7 +268,8 @@ impl Ledger {
     fn recreate_frame(&self, address: usize, entry: u64) -> Frame {
         #[expect(clippy::cast_possible_truncation, reason = "the lower 16 bits are wanted")]
         let tag = entry as u16;
-        // SAFETY: `lend` consumed the buffer's only `Frame` to make the entry. Only this socket can clear the entry, and it just has.
+        // SAFETY: `lend` consumed the buffer's only `Frame` to make the entry. Only this socket can
+        // clear the entry, and it just has.
         unsafe { self.arena.frame_at(address, tag & TAG_MASK) }
     }
 }
@@ -287,8 +298,9 @@ impl Borrower {
     }
 }
 
-// The fields of a ledger entry, from the low bits: the frame's pointer tag, the ring, the number of outstanding descriptors, and the
-// socket's ID. For a buffer that the kernel does not hold, the descriptor count is zero and the ID is that of the owning process.
+// The fields of a ledger entry, from the low bits: the frame's pointer tag, the ring, the number of
+// outstanding descriptors, and the socket's ID. For a buffer that the kernel does not hold, the
+// descriptor count is zero and the ID is that of the owning process.
 const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT_BIT: u64 = 1 << 9;
 /// The ownership entry of a buffer that the old process has released in a hot restart.

@@ -5,12 +5,13 @@
 //! between ports and workers without copies or locks. A freed frame returns to the [`Pool`] of the
 //! worker that owns it.
 //!
-//! The arena is a memfd, so that a hot restart can pass it on. Slots are small (4 KiB) or runs of 17
-//! chunks, which hold a GSO packet of 64 KiB with headroom and tailroom. Frames start at a headroom of
-//! 256 bytes plus up to 15 cache lines that depend on the slot; otherwise the headers of a batch would
-//! compete for a few sets of the L1 cache. Frames that another worker frees go back over a return ring
-//! that has room for all of them. Idle ports hold no slots, except in the fill rings of AF_XDP, which
-//! get at most three quarters of the small ones and are accounted for by the ledger.
+//! The arena is a memfd, so that a hot restart can pass it on. Slots are small (4 KiB) or runs of
+//! 17 chunks, which hold a GSO packet of 64 KiB with headroom and tailroom. Frames start at a
+//! headroom of 256 bytes plus up to 15 cache lines that depend on the slot; otherwise the headers
+//! of a batch would compete for a few sets of the L1 cache. Frames that another worker frees go
+//! back over a return ring that has room for all of them. Idle ports hold no slots, except in the
+//! fill rings of AF_XDP, which get at most three quarters of the small ones and are accounted for
+//! by the ledger.
 
 mod arena;
 mod drain;

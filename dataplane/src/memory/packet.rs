@@ -1,4 +1,5 @@
-//! The packet descriptor that moves through the pipeline: an owned buffer and its metadata, 32 bytes in total.
+//! The packet descriptor that moves through the pipeline: an owned buffer and its metadata, 32
+//! bytes in total.
 #![allow(unsafe_code)]
 
 use super::frame::{Frame, SMALL_BYTES, Size};
@@ -10,7 +11,8 @@ use crate::offload::Offload;
 use crate::wire::ethernet;
 use crate::wire::vlan::Marking;
 
-/// The minimum headroom of a received frame, in bytes, for tunnel headers and a device header such as virtio-net's.
+/// The minimum headroom of a received frame, in bytes, for tunnel headers and a device header such
+/// as virtio-net's.
 pub const HEADROOM: usize = 256;
 
 /// The minimum tailroom of a received frame, in bytes, for ESP padding and the ICV.
@@ -33,7 +35,8 @@ pub enum Kind {
     Malformed,
 }
 
-/// A frame's parsed header offsets, 8 bytes. Offsets count from the frame's first byte; for a tunnelled frame, from the inner frame's.
+/// A frame's parsed header offsets, 8 bytes. Offsets count from the frame's first byte; for a
+/// tunnelled frame, from the inner frame's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C, align(4))]
 pub struct Layers {
@@ -46,9 +49,11 @@ pub struct Layers {
     pub l4: u8,
     /// The IP protocol number of the transport header; zero when `l4` is.
     pub protocol: u8,
-    /// The TPID and priority of the VLAN tag that was stripped at ingress. A tag that is added at egress inherits them.
+    /// The TPID and priority of the VLAN tag that was stripped at ingress. A tag that is added at
+    /// egress inherits them.
     pub marking: Marking,
-    /// The length in bytes of the outer tunnel headers in front of the frame; zero if there are none.
+    /// The length in bytes of the outer tunnel headers in front of the frame; zero if there are
+    /// none.
     pub outer: u8,
     /// Unused, and kept for compatibility: packets are now encrypted during egress processing.
     pub unsealed: bool,
@@ -95,8 +100,9 @@ const _: () = assert!(size_of::<Packet>() == 32);
 impl Packet {
     /// Creates an empty packet in `frame`, with the headroom of a received frame.
     ///
-    /// The headroom varies from buffer to buffer (cache colouring). If all packets started at the same offset in their 4 KiB pages, the 256
-    /// headers of a batch would compete for a few sets of the L1 cache.
+    /// The headroom varies from buffer to buffer (cache colouring). If all packets started at the
+    /// same offset in their 4 KiB pages, the 256 headers of a batch would compete for a few sets of
+    /// the L1 cache.
     #[inline(always)]
     pub fn new(frame: Frame, in_port: PortId) -> Self {
         let cache_colour = (frame.start().addr() / SMALL_BYTES) % CACHE_COLOURS;
@@ -124,7 +130,8 @@ impl Packet {
         }
     }
 
-    /// Copies `bytes` into a new packet, in the smallest free buffer that also has room for the tailroom.
+    /// Copies `bytes` into a new packet, in the smallest free buffer that also has room for the
+    /// tailroom.
     ///
     /// # Errors
     /// [`drops::NO_MEMORY`] when all such frames are in use, [`drops::OVERSIZED`] when no slot is
@@ -214,7 +221,8 @@ impl Packet {
         self.frame.size().bytes() - usize::from(self.start)
     }
 
-    /// The writable buffer from the packet's first byte to the buffer's end. Fill it, then call [`Packet::set_len`].
+    /// The writable buffer from the packet's first byte to the buffer's end. Fill it, then call
+    /// [`Packet::set_len`].
     #[inline(always)]
     pub fn room(&mut self) -> &mut [u8] {
         let start = usize::from(self.start);
@@ -254,8 +262,8 @@ impl Packet {
         Some(())
     }
 
-    /// The packet's bytes, preceded by `bytes` of its headroom for a device header such as virtio-net's. `None` if the headroom is too
-    /// small.
+    /// The packet's bytes, preceded by `bytes` of its headroom for a device header such as
+    /// virtio-net's. `None` if the headroom is too small.
     #[inline(always)]
     pub fn data_behind(&mut self, bytes: usize) -> Option<&mut [u8]> {
         let start = usize::from(self.start).checked_sub(bytes)?;
@@ -279,8 +287,8 @@ impl Packet {
 const CACHE_LINE: usize = 64;
 const CACHE_COLOURS: usize = 16;
 
-// A small buffer holds a 2 KiB frame with any headroom. `start` is a `u16` although a large buffer is longer, because `pull_front` only
-// ever advances it past headers.
+// A small buffer holds a 2 KiB frame with any headroom. `start` is a `u16` although a large buffer
+// is longer, because `pull_front` only ever advances it past headers.
 const _: () = assert!(HEADROOM + CACHE_COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]

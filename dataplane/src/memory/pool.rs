@@ -11,7 +11,8 @@ use super::packet::Packet;
 use crate::drops::Reason;
 use crate::ids::WorkerId;
 
-/// One thread's pool of free packet buffers, with rings on which it exchanges freed buffers with every other pool.
+/// One thread's pool of free packet buffers, with rings on which it exchanges freed buffers with
+/// every other pool.
 ///
 /// The list is LIFO, since the last freed frame is still in the cache. A return ring has room for
 /// every frame of its owner, so freeing a frame never fails or blocks.
@@ -27,7 +28,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Creates one pool per thread from its small and large frames, and connects the pools by return rings.
+    /// Creates one pool per thread from its small and large frames, and connects the pools by
+    /// return rings.
     pub(super) fn for_all_owners(
         arena: &Arc<Arena>,
         frames: Vec<(Vec<Frame>, Vec<Frame>)>,
@@ -118,7 +120,8 @@ impl Pool {
         ledger.take(self.owner, reclaim, |frame| push_free(small, runs, frame));
     }
 
-    /// Copies `packet` into the smallest buffer that holds it. Fails with a drop reason if there is no such buffer.
+    /// Copies `packet` into the smallest buffer that holds it. Fails with a drop reason if there is
+    /// no such buffer.
     pub fn duplicate(&mut self, packet: &Packet) -> Result<Packet, Reason> {
         let mut copy = Packet::holding(self, packet.in_port, packet.data())?;
         copy.offload = packet.offload;

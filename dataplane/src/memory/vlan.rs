@@ -1,4 +1,5 @@
-//! Inserts and removes a packet's outermost VLAN tag in place. Only the MAC addresses are moved, into or out of the headroom.
+//! Inserts and removes a packet's outermost VLAN tag in place. Only the MAC addresses are moved,
+//! into or out of the headroom.
 
 use crate::memory::{Layers, Packet};
 use crate::offload::{Checksum, Offload};
@@ -28,7 +29,8 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
 
 /// Removes the outermost tag, and adjusts offsets as [`push`] does.
 ///
-/// Returns `None` and changes nothing if the packet has no complete tag, or if a partial checksum starts inside the tag.
+/// Returns `None` and changes nothing if the packet has no complete tag, or if a partial checksum
+/// starts inside the tag.
 #[inline]
 pub fn pull(packet: &mut Packet) -> Option<Tag> {
     let tag = Tag::outermost(packet.data())?;
@@ -64,7 +66,8 @@ fn shifted_by_push(layers: Layers) -> Layers {
     }
 }
 
-/// The header offsets after a VLAN tag was removed. Zero offsets, which mean absent headers, stay zero.
+/// The header offsets after a VLAN tag was removed. Zero offsets, which mean absent headers, stay
+/// zero.
 #[inline(always)]
 fn shifted_by_pull(layers: Layers) -> Layers {
     let l3 = layers.l3.saturating_sub(TAG_LEN_U8);

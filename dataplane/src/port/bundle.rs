@@ -1,5 +1,5 @@
-//! Combines several queues into one port of a worker. It is used when a NIC has more receive queues than there are workers, and for the
-//! sockets of two UDP ports.
+//! Combines several queues into one port of a worker. It is used when a NIC has more receive queues
+//! than there are workers, and for the sockets of two UDP ports.
 
 use std::os::fd::BorrowedFd;
 
@@ -9,14 +9,17 @@ use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-/// Combines several queues into one port. They are polled round-robin for receiving, and the first one transmits.
+/// Combines several queues into one port. They are polled round-robin for receiving, and the first
+/// one transmits.
 pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.
     next_queue: usize,
-    /// The queue that most recently had frames. When all queues are empty, it is the most likely to receive the next frame.
+    /// The queue that most recently had frames. When all queues are empty, it is the most likely to
+    /// receive the next frame.
     last_rx_queue: usize,
-    /// A predicate for packets that are sent on the last queue instead of the first, and a buffer that collects those packets.
+    /// A predicate for packets that are sent on the last queue instead of the first, and a buffer
+    /// that collects those packets.
     alternate_tx: Option<(Selector, Vec<Packet>)>,
     /// The offloads that all transmitting queues support.
     capabilities: Capabilities,

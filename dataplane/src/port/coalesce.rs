@@ -21,13 +21,15 @@ const MAX_SLICES: usize = MAX_MESSAGES + MAX_COALESCED;
 
 const _: () = assert!(MAX_SLICES >= MAX_COALESCED, "one message always fits");
 
-/// The maximum length of a packet at which coalescing may start. A longer packet is already a GSO packet.
+/// The maximum length of a packet at which coalescing may start. A longer packet is already a GSO
+/// packet.
 const MAX_FIRST_LEN: usize = 16 << 10;
 
 /// Sends all of `packets` in order, and frees their frames.
 ///
-/// The `send` callback receives messages, each a virtio-net header and a frame in one or more slices. It must return how many leading
-/// messages it has sent (at least one), or the error of the first message.
+/// The `send` callback receives messages, each a virtio-net header and a frame in one or more
+/// slices. It must return how many leading messages it has sent (at least one), or the error of the
+/// first message.
 pub(super) fn transmit(
     pool: &mut Pool,
     packets: &mut Vec<Packet>,
@@ -91,8 +93,9 @@ impl<'a> SendBatch<'a> {
         rest
     }
 
-    /// Appends, without copying, the payloads of the following segments of the same flow, and rewrites the first
-    /// packet's headers for the resulting GSO packet. Returns the remaining packets.
+    /// Appends, without copying, the payloads of the following segments of the same flow, and
+    /// rewrites the first packet's headers for the resulting GSO packet. Returns the remaining
+    /// packets.
     #[inline]
     fn coalesce_next(
         &mut self,

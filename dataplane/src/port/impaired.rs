@@ -83,7 +83,8 @@ impl<P: Port> Port for Impaired<P> {
         let is_idle = packets.is_empty();
         packets.into_iter().for_each(|packet| self.impair(pool, packet, due_time));
         if is_idle && self.delay_queue.is_empty() {
-            // Release the frame that was held back for reordering, since no later frame has arrived to overtake it.
+            // Release the frame that was held back for reordering, since no later frame has arrived
+            // to overtake it.
             self.delay_queue.extend(self.reordered_packet.take().map(|packet| (now, packet)));
         }
         while self.delay_queue.front().is_some_and(|(due, _)| *due <= now)

@@ -28,7 +28,8 @@ use crate::wire::gso::Segmentation;
 
 pub use meter::{Meter, Rate, Rates};
 
-/// The maximum number of delayed packets per direction and worker. Further received packets stay in the device's queue.
+/// The maximum number of delayed packets per direction and worker. Further received packets stay in
+/// the device's queue.
 const MAX_QUEUED: usize = 512;
 /// The minimum timer interval. Packets that become due within it are sent together.
 const MIN_TIMER_INTERVAL: Nanos = Nanos(100_000);
@@ -48,7 +49,8 @@ pub struct Limited {
     limits: Arc<Limits>,
     /// The origin of the worker's clock.
     origin: Instant,
-    /// Whether the worker polls the port in every iteration, rather than only when a descriptor is readable.
+    /// Whether the worker polls the port in every iteration, rather than only when a descriptor is
+    /// readable.
     is_always_polled: bool,
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
@@ -82,7 +84,8 @@ impl Timer {
     }
 }
 
-/// Delayed packets in order, with their departure times, and the version of the rate limits from which those times were computed.
+/// Delayed packets in order, with their departure times, and the version of the rate limits from
+/// which those times were computed.
 struct DelayQueue(VecDeque<(Nanos, Packet)>, u64);
 
 impl DelayQueue {
@@ -90,7 +93,8 @@ impl DelayQueue {
         Self(VecDeque::with_capacity(MAX_QUEUED), 0)
     }
 
-    /// If the rate limit has changed, releases all queued packets at once, since their departure times are based on the old rate.
+    /// If the rate limit has changed, releases all queued packets at once, since their departure
+    /// times are based on the old rate.
     fn apply_rate_change(&mut self, meter: &Meter) {
         let rate_version = meter.edition();
         if self.1 != rate_version {
@@ -153,8 +157,8 @@ impl Limited {
         [self.rx_queue.next_departure(), self.tx_queue.next_departure()].into_iter().flatten().min()
     }
 
-    /// Arms the timer for the next due packet. An expired timer is not rearmed, because that would clear its readiness before a busy worker
-    /// has noticed it.
+    /// Arms the timer for the next due packet. An expired timer is not rearmed, because that would
+    /// clear its readiness before a busy worker has noticed it.
     fn arm_timer(&mut self, now: Nanos) {
         let Some(departure) =
             self.next().map(|departure| departure.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
@@ -183,7 +187,8 @@ impl Port for Limited {
         self.transmit_due(pool, now, counters);
         let mut scratch = std::mem::take(&mut self.scratch_batch);
         let mut status = match budget.min(self.rx_queue.free_capacity()) {
-            // The delay queue is full, so receive nothing. The timer wakes the worker when a queued packet is due.
+            // The delay queue is full, so receive nothing. The timer wakes the worker when a queued
+            // packet is due.
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
@@ -213,7 +218,8 @@ impl Port for Limited {
         queue.apply_rate_change(meter);
         let mut due_packets = std::mem::take(&mut self.scratch_batch);
         drain_each(packets, |packet| {
-            // Charge the rate limit only for packets that fit the delay queue; otherwise dropped packets of a flood would use up the rate.
+            // Charge the rate limit only for packets that fit the delay queue; otherwise dropped
+            // packets of a flood would use up the rate.
             let departure =
                 (queue.free_capacity() > 0).then(|| meter.reserve(wire_size(&packet), now));
             match departure.flatten() {
@@ -286,7 +292,8 @@ impl Port for Limited {
     }
 }
 
-/// The number of bytes and packets that a packet occupies on the wire. A GSO packet counts as all its segments.
+/// The number of bytes and packets that a packet occupies on the wire. A GSO packet counts as all
+/// its segments.
 fn wire_size(packet: &Packet) -> (u64, u64) {
     let plan =
         packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());

@@ -24,7 +24,8 @@ pub struct Memory {
     tx: Producer<Packet>,
 }
 
-/// The end of an in-memory port that a test or the traffic generator uses to exchange packets with the switch.
+/// The end of an in-memory port that a test or the traffic generator uses to exchange packets with
+/// the switch.
 #[derive(Debug)]
 pub struct FarEnd {
     /// Packets to the switch.
@@ -43,7 +44,8 @@ impl Memory {
         (memory, FarEnd { tx: to_switch, rx: from_switch })
     }
 
-    /// Makes the port accept UDP GSO batches, as UDP sockets do. A dropped batch counts as one packet.
+    /// Makes the port accept UDP GSO batches, as UDP sockets do. A dropped batch counts as one
+    /// packet.
     #[must_use]
     pub fn with_udp_gso(self) -> Self {
         Self { sends_batches: true, ..self }

@@ -30,8 +30,9 @@ pub(super) struct Outgoing<'a> {
     pub(super) slices: &'a [IoSlice<'a>],
 }
 
-/// Receives one message into each set of I/O vectors, and returns the number of messages. `describe` converts each one's metadata, which is
-/// stored in `received`. A short count means that the socket is empty or has a pending error. `Name` is the socket address type, or `()`.
+/// Receives one message into each set of I/O vectors, and returns the number of messages.
+/// `describe` converts each one's metadata, which is stored in `received`. A short count means that
+/// the socket is empty or has a pending error. `Name` is the socket address type, or `()`.
 #[inline(always)]
 pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     socket: BorrowedFd<'_>,
@@ -91,7 +92,8 @@ pub(super) fn send<'a>(
     for Outgoing { destination, control, slices } in &outgoing {
         let mut message = EMPTY_MMSGHDR;
         let header = &mut message.msg_hdr;
-        // Casting to mutable pointers is harmless: the kernel only reads these buffers, and ignores the pointers of empty ones.
+        // Casting to mutable pointers is harmless: the kernel only reads these buffers, and ignores
+        // the pointers of empty ones.
         header.msg_name = destination.as_ptr().cast_mut().cast();
         header.msg_namelen = socklen_t::try_from(destination.len()).map_err(|_| Errno::INVAL)?;
         header.msg_iov = slices.as_ptr().cast_mut().cast();
@@ -108,7 +110,8 @@ pub(super) fn send<'a>(
     usize::try_from(count).map_err(|_| last_error())
 }
 
-/// A buffer for control messages (cmsg(3)), with room for two values of up to 8 bytes, or one of up to 32.
+/// A buffer for control messages (cmsg(3)), with room for two values of up to 8 bytes, or one of up
+/// to 32.
 #[repr(C, align(8))]
 pub(super) struct Control {
     bytes: [u8; 2 * (HEADER_LEN + 8)],

@@ -65,7 +65,8 @@ pub trait Port: Send {
         self.receive(pool, batch, budget, now, counters)
     }
 
-    /// Whether [`transmit`](Self::transmit) accepts [UDP GSO batches](udp::Batch). If so, it counts drops per datagram, not per batch.
+    /// Whether [`transmit`](Self::transmit) accepts [UDP GSO batches](udp::Batch). If so, it counts
+    /// drops per datagram, not per batch.
     fn sends_batches(&self) -> bool {
         false
     }
@@ -77,7 +78,8 @@ pub trait Port: Send {
     /// The offloads that the device supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// The descriptors that become readable when frames arrive; empty for ports whose sender wakes the worker directly.
+    /// The descriptors that become readable when frames arrive; empty for ports whose sender wakes
+    /// the worker directly.
     fn readiness(&self) -> Vec<BorrowedFd<'_>>;
 
     /// Whether the queue never has frames to receive, so that it need not be polled.
@@ -96,19 +98,20 @@ pub trait Port: Send {
     ) {
     }
 
-    /// The descriptors that another process needs to take over this queue in a hot restart, in the order that the back-end defines; empty
-    /// if the queue cannot be handed off.
+    /// The descriptors that another process needs to take over this queue in a hot restart, in the
+    /// order that the back-end defines; empty if the queue cannot be handed off.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
 
-    /// The numbers that another process needs, besides the [descriptors](Self::descriptors), to take over this queue in a hot restart.
+    /// The numbers that another process needs, besides the [descriptors](Self::descriptors), to
+    /// take over this queue in a hot restart.
     fn parameters(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Resumes the queue after another process has used it in a hot restart. `lent` has the number of frames that the kernel holds for each
-    /// AF_XDP socket. Most ports have nothing to do.
+    /// Resumes the queue after another process has used it in a hot restart. `lent` has the number
+    /// of frames that the kernel holds for each AF_XDP socket. Most ports have nothing to do.
     fn resume(&mut self, _pool: &mut Pool, _lent: &Lent) {}
 
     /// Closes the queue and appends the frames that it holds to `frames`.
@@ -180,7 +183,8 @@ impl Refused {
         self.bytes += bytes;
     }
 
-    /// Updates the port's counters after an attempt to transmit `packets` and `bytes`, of which `self` counts those that were not sent.
+    /// Updates the port's counters after an attempt to transmit `packets` and `bytes`, of which
+    /// `self` counts those that were not sent.
     pub(crate) fn update_counters(self, packets: u64, bytes: u64, counters: &PortCounters) {
         let Self { full, failed, limited, held, .. } = self;
         let dropped = full + failed + limited;

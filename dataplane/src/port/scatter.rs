@@ -1,5 +1,5 @@
-//! Scatter buffers for reading a frame of unknown length behind a virtio-net header: a small buffer for short frames,
-//! and a large one for GSO packets.
+//! Scatter buffers for reading a frame of unknown length behind a virtio-net header: a small buffer
+//! for short frames, and a large one for GSO packets.
 
 use std::io::IoSliceMut;
 
@@ -12,12 +12,14 @@ use crate::offload::Offload;
 use crate::wire::vnet::{HEADER_LEN, Header};
 use crate::wire::{big_tcp, partial};
 
-/// The maximum bytes per receive batch, chosen so that the data is still in the L2 cache when it is transmitted. 64 KiB needs too many
-/// system calls, and 1 MiB does not fit that cache. Half or twice this size, or huge pages, change throughput by 3 % at most.
+/// The maximum bytes per receive batch, chosen so that the data is still in the L2 cache when it is
+/// transmitted. 64 KiB needs too many system calls, and 1 MiB does not fit that cache. Half or
+/// twice this size, or huge pages, change throughput by 3 % at most.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
-/// A small and a large buffer for one vectored read. A short frame fits the small buffer. A longer frame overflows into the large buffer,
-/// which leaves room at its start so that the small buffer's bytes can be copied there.
+/// A small and a large buffer for one vectored read. A short frame fits the small buffer. A longer
+/// frame overflows into the large buffer, which leaves room at its start so that the small buffer's
+/// bytes can be copied there.
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
     small_buf: Packet,
@@ -25,8 +27,8 @@ pub(super) struct ScatterBuffer {
 }
 
 impl ScatterBuffer {
-    /// Allocates the buffers for one frame; `None` if the pool is empty. Callers [free](Self::free) unused buffers, so that idle ports, of
-    /// which there may be thousands, hold none.
+    /// Allocates the buffers for one frame; `None` if the pool is empty. Callers [free](Self::free)
+    /// unused buffers, so that idle ports, of which there may be thousands, hold none.
     #[inline]
     pub(super) fn new(pool: &mut Pool, port: PortId) -> Option<Self> {
         let small = pool.take(Size::Small)?;
@@ -65,7 +67,8 @@ impl ScatterBuffer {
         self.into_corrected_packet(read_len, pool, |_| {})
     }
 
-    /// Like [`into_packet`](Self::into_packet), but lets `correct` change the frame before it is validated.
+    /// Like [`into_packet`](Self::into_packet), but lets `correct` change the frame before it is
+    /// validated.
     #[inline]
     pub(super) fn into_corrected_packet(
         mut self,
@@ -93,8 +96,9 @@ impl ScatterBuffer {
         self.large_buf.capacity()
     }
 
-    /// If the read returned a BIG TCP packet, completes it in `big_buffer`, and returns the whole frame and its offload state. The read has
-    /// already put the bytes beyond this buffer's [capacity](Self::capacity) there, so only the first bytes are copied.
+    /// If the read returned a BIG TCP packet, completes it in `big_buffer`, and returns the whole
+    /// frame and its offload state. The read has already put the bytes beyond this buffer's
+    /// [capacity](Self::capacity) there, so only the first bytes are copied.
     #[inline]
     pub(super) fn assemble_big_tcp<'w>(
         &mut self,

@@ -1,5 +1,5 @@
-//! The port for a device that is shared with the host. It combines one port for unicast to heddle's MAC addresses with another for
-//! multicast, which the host receives too.
+//! The port for a device that is shared with the host. It combines one port for unicast to heddle's
+//! MAC addresses with another for multicast, which the host receives too.
 
 use std::os::fd::BorrowedFd;
 
@@ -14,7 +14,8 @@ use crate::time::Nanos;
 pub struct Shared<U, G> {
     unicast: U,
     multicast: G,
-    /// Whether multicast gets the larger half of an odd budget. It alternates, because the budget can be one packet.
+    /// Whether multicast gets the larger half of an odd budget. It alternates, because the budget
+    /// can be one packet.
     rounds_up: bool,
 }
 
@@ -73,7 +74,8 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         self.unicast.leftover(pool, batch, budget.saturating_sub(batch.len()), counters);
     }
 
-    /// The unicast port's descriptors, then the multicast port's. A hot restart can hand the queue off only if both ports have some.
+    /// The unicast port's descriptors, then the multicast port's. A hot restart can hand the queue
+    /// off only if both ports have some.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let unicast = self.unicast.descriptors();
         let groups = self.multicast.descriptors();

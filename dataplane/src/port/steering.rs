@@ -1,9 +1,10 @@
-//! Steers flows to workers with a BPF socket filter (`dataplane/xdp/steering.c`) that returns a symmetric flow hash. The kernel takes the
-//! hash modulo the number of TAP queues (`tun_select_queue`) or of sockets in a fanout group (`fanout_demux_bpf`).
+//! Steers flows to workers with a BPF socket filter (`dataplane/xdp/steering.c`) that returns a
+//! symmetric flow hash. The kernel takes the hash modulo the number of TAP queues
+//! (`tun_select_queue`) or of sockets in a fanout group (`fanout_demux_bpf`).
 //!
-//! Without it, a TAP sends a flow to the queue that last transmitted it, so flows would jump between workers. Fragments are hashed on
-//! addresses only, so that one worker sees all fragments of a packet. Non-IP frames, and frames with an inline VLAN tag, go to the first
-//! queue.
+//! Without it, a TAP sends a flow to the queue that last transmitted it, so flows would jump
+//! between workers. Fragments are hashed on addresses only, so that one worker sees all fragments
+//! of a packet. Non-IP frames, and frames with an inline VLAN tag, go to the first queue.
 
 use std::os::fd::OwnedFd;
 

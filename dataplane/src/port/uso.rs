@@ -13,8 +13,9 @@ use crate::offload::Capabilities;
 
 static USO_SUPPORTED: OnceLock<bool> = OnceLock::new();
 
-/// Whether the kernel supports UDP segmentation offload (USO). Unless a TAP has been opened before, the first call probes with a TAP in a
-/// temporary namespace, and returns false if that is not permitted. It may block, so workers must not call it.
+/// Whether the kernel supports UDP segmentation offload (USO). Unless a TAP has been opened before,
+/// the first call probes with a TAP in a temporary namespace, and returns false if that is not
+/// permitted. It may block, so workers must not call it.
 pub fn is_supported() -> bool {
     *USO_SUPPORTED.get_or_init(|| probe().unwrap_or(false))
 }
@@ -31,14 +32,16 @@ pub(super) fn is_unsupported() -> bool {
     USO_SUPPORTED.get() == Some(&false)
 }
 
-/// Caches whether the kernel supports UDP segmentation offload, as found by setting a TAP's offloads.
+/// Caches whether the kernel supports UDP segmentation offload, as found by setting a TAP's
+/// offloads.
 pub(super) fn record_support(supported: bool) {
     let _ = USO_SUPPORTED.set(supported);
 }
 
 fn probe() -> Option<bool> {
     let (sender, receiver) = mpsc::channel();
-    // Probe on a separate thread, so that the caller does not wait the 20 ms that closing the TAP takes.
+    // Probe on a separate thread, so that the caller does not wait the 20 ms that closing the TAP
+    // takes.
     let run_probe = move || {
         netns::isolated(move || {
             let queue = tap::device::open_queue("probe").ok()?;

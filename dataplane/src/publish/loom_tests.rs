@@ -4,8 +4,9 @@ use loom::{cell::UnsafeCell, thread};
 
 use super::*;
 
-/// Models a worker that calls `quiesce` between two uses of its snapshot. It reads some state only under the old snapshot, and the control
-/// thread overwrites that state after the grace period. loom reports any read that races with the write.
+/// Models a worker that calls `quiesce` between two uses of its snapshot. It reads some state only
+/// under the old snapshot, and the control thread overwrites that state after the grace period.
+/// loom reports any read that races with the write.
 fn check_grace_period(quiesce: fn(&mut Subscriber<bool>)) {
     loom::model(move || {
         let publication = Publication::new(Arc::new(true), 1);

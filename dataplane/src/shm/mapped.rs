@@ -22,7 +22,8 @@ const HEADER_BYTES: usize = SharedLines::HEADER_LINES * size_of::<Line>();
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
 const HEADER_VERSION: u64 = 1;
 
-/// The madvise(2) request that collapses a range into huge pages; Linux 6.1 and later (`asm-generic/mman-common.h`).
+/// The madvise(2) request that collapses a range into huge pages; Linux 6.1 and later
+/// (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
 
 /// The map type and flag of a BPF array that can be mapped into memory (`linux/bpf.h`).
@@ -65,7 +66,8 @@ pub(super) struct Mapping {
     file: OwnedFd,
     base: NonNull<u8>,
     len: usize,
-    /// The number of bytes from the mapping's start that [`SharedLines::collapse`] has already tried to turn into huge pages.
+    /// The number of bytes from the mapping's start that [`SharedLines::collapse`] has already
+    /// tried to turn into huge pages.
     collapsed_bytes: AtomicUsize,
 }
 
@@ -96,8 +98,8 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    /// `count` zeroed lines in a new file, which outlives the process. Its tmpfs must have no size limit, because
-    /// touching a page that does not fit raises `SIGBUS`.
+    /// `count` zeroed lines in a new file, which outlives the process. Its tmpfs must have no size
+    /// limit, because touching a page that does not fit raises `SIGBUS`.
     ///
     /// # Errors
     /// As [`SharedLines::create`].
@@ -110,7 +112,8 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`, if any. The whole array is resident, without huge pages.
+    /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`, if any.
+    /// The whole array is resident, without huge pages.
     ///
     /// # Errors
     /// As [`SharedLines::create`].
@@ -130,7 +133,8 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
     }
 
-    /// Maps the lines that [`SharedLines::create_file`] or [`SharedLines::create_array`] has created at a path.
+    /// Maps the lines that [`SharedLines::create_file`] or [`SharedLines::create_array`] has
+    /// created at a path.
     ///
     /// # Errors
     /// As [`SharedLines::map`].
@@ -173,8 +177,9 @@ impl SharedLines {
         }
     }
 
-    /// Converts up to `huge_pages` more 2 MiB ranges to huge pages (`MADV_COLLAPSE`), unless `shmem_enabled` is `deny`. Each range becomes
-    /// resident, and threads that access it block while it is copied.
+    /// Converts up to `huge_pages` more 2 MiB ranges to huge pages (`MADV_COLLAPSE`), unless
+    /// `shmem_enabled` is `deny`. Each range becomes resident, and threads that access it block
+    /// while it is copied.
     pub fn collapse(&self, huge_pages: usize) {
         let Backing::Mapped(Mapping { base, len, collapsed_bytes, .. }) = &self.backing else {
             return;
@@ -245,12 +250,14 @@ fn bpf_array_size(file: BorrowedFd<'_>) -> Option<u64> {
     Some(u64::from(value) * u64::from(entries))
 }
 
-/// Whether a file mode gives access only to the owner. This distinguishes heddle's named files from memfds, which allow everyone.
+/// Whether a file mode gives access only to the owner. This distinguishes heddle's named files from
+/// memfds, which allow everyone.
 const fn is_owner_only(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
-/// The size of a file that is safe to map: a memfd sealed against shrinking, or a named file (which cannot be sealed) private to its owner.
+/// The size of a file that is safe to map: a memfd sealed against shrinking, or a named file (which
+/// cannot be sealed) private to its owner.
 fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
     let os_error = |call| move |source| system_error(call, 0, source);
     let seals = fcntl_get_seals(file).map_err(os_error("fcntl(F_GET_SEALS)"))?;
@@ -261,8 +268,8 @@ fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
     Ok(u64::try_from(stat.st_size).unwrap_or(0))
 }
 
-/// Finds a free, huge-page-aligned address as an mmap(2) hint, or returns null. The kernel aligns shared mappings itself only if
-/// `shmem_enabled` allows huge pages.
+/// Finds a free, huge-page-aligned address as an mmap(2) hint, or returns null. The kernel aligns
+/// shared mappings itself only if `shmem_enabled` allows huge pages.
 fn aligned_mmap_hint(bytes: usize) -> *mut c_void {
     let length = bytes.saturating_add(HUGE_PAGE_BYTES);
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;

@@ -105,7 +105,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         self.begin_attach(port, placement, counters)()
     }
 
-    /// Like [`attach`](Self::attach), but returns a function that waits for the result, so that all workers can attach a port at once.
+    /// Like [`attach`](Self::attach), but returns a function that waits for the result, so that all
+    /// workers can attach a port at once.
     pub fn begin_attach(
         &self,
         port: PortId,
@@ -138,7 +139,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })?
     }
 
-    /// Keeps a new worker from receiving, or lets it receive again. Packets wait in the ports' queues meanwhile.
+    /// Keeps a new worker from receiving, or lets it receive again. Packets wait in the ports'
+    /// queues meanwhile.
     pub fn set_rx_paused(&self, is_held: bool) -> Result<(), WorkerError> {
         self.ask(move |worker| match (worker.pause_state, is_held) {
             (PauseState::Running, true) => worker.pause_state = PauseState::Held,
@@ -147,8 +149,9 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Pauses the worker: it stops receiving, but still processes buffered packets, packets from other workers, and commands. Returns true
-    /// if it processed any packets since the last call; some may then have been handed to other workers.
+    /// Pauses the worker: it stops receiving, but still processes buffered packets, packets from
+    /// other workers, and commands. Returns true if it processed any packets since the last call;
+    /// some may then have been handed to other workers.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
             let old_state = worker.pause_state;
@@ -159,7 +162,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Releases the worker's free frames to the new process of a hot restart. All workers must be paused.
+    /// Releases the worker's free frames to the new process of a hot restart. All workers must be
+    /// paused.
     pub fn leave(&self, ledger: &Arc<Ledger>) -> Result<(), WorkerError> {
         let ledger = Arc::clone(ledger);
         self.ask(move |worker| {
@@ -168,7 +172,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Resumes the worker after a hot restart, taking over the frames that the other process has released and those that the kernel holds.
+    /// Resumes the worker after a hot restart, taking over the frames that the other process has
+    /// released and those that the kernel holds.
     pub fn resume(
         &self,
         ledger: &Arc<Ledger>,
@@ -190,12 +195,14 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         self.ask(move |worker| worker.detach(port).map(close_later)).map(drop)
     }
 
-    /// Closes a queue that was never attached but holds frames of this worker. The frames are freed as in [`detach`](Self::detach).
+    /// Closes a queue that was never attached but holds frames of this worker. The frames are freed
+    /// as in [`detach`](Self::detach).
     pub fn close(&self, queue: Box<dyn Port>) {
         drop(self.deferred_close()(queue));
     }
 
-    /// Returns a function that wraps a detached queue in a guard, which closes the queue on the thread that drops it.
+    /// Returns a function that wraps a detached queue in a guard, which closes the queue on the
+    /// thread that drops it.
     fn deferred_close(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
         let commands = self.commands.clone();
         let doorbell = Arc::clone(&self.doorbell);
@@ -223,7 +230,8 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
         let free_frames = move |worker: &mut Worker<P>| {
             frames.into_iter().for_each(|frame| worker.engine.pool().give(frame));
         };
-        // A send error is harmless: it means that the worker has exited, and its frame pool with it.
+        // A send error is harmless: it means that the worker has exited, and its frame pool with
+        // it.
         if self.commands.send(Box::new(free_frames)).is_ok() {
             let _ = self.doorbell.ring();
         }

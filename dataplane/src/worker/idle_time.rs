@@ -15,7 +15,8 @@ impl IdleTime {
         Self(File::open("/proc/uptime").ok())
     }
 
-    /// The idle time of all cores together since boot, with a resolution of 10 ms; `None` without `/proc`.
+    /// The idle time of all cores together since boot, with a resolution of 10 ms; `None` without
+    /// `/proc`.
     #[cold]
     pub(super) fn read(&self) -> Option<Nanos> {
         let mut bytes = [0; 64];

@@ -1,11 +1,13 @@
-//! The worker loop: a pinned thread that owns one queue of every port and runs each frame to completion.
+//! The worker loop: a pinned thread that owns one queue of every port and runs each frame to
+//! completion.
 //!
-//! Ports that had frames at their last poll (*hot* ports) are polled again. The others are watched with edge-triggered epoll, so a thousand
-//! idle ports cost nothing. With no hot port, the worker polls briefly, then goes RCU-offline so that no grace period waits for it, and
-//! sleeps.
+//! Ports that had frames at their last poll (*hot* ports) are polled again. The others are watched
+//! with edge-triggered epoll, so a thousand idle ports cost nothing. With no hot port, the worker
+//! polls briefly, then goes RCU-offline so that no grace period waits for it, and sleeps.
 //!
-//! Several receive queues of a NIC on one worker are bundled into one port. Removed ports are closed by the control thread, because closing
-//! a queue blocks for 7 to 19 ms in a kernel RCU grace period.
+//! Several receive queues of a NIC on one worker are bundled into one port. Removed ports are
+//! closed by the control thread, because closing a queue blocks for 7 to 19 ms in a kernel RCU
+//! grace period.
 
 mod handle;
 mod idle_time;
@@ -72,7 +74,8 @@ pub struct WorkerCounters {
 /// A closure that the worker runs between two batches.
 type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 
-/// The epoll instance and waker of a worker. They are created before the worker starts, so that other threads can already get the waker.
+/// The epoll instance and waker of a worker. They are created before the worker starts, so that
+/// other threads can already get the waker.
 #[derive(Debug)]
 pub struct WorkerSlot {
     poll: Poll,
@@ -133,7 +136,8 @@ pub struct Worker<P> {
     commands: Receiver<Command<P>>,
     counters: Arc<WorkerCounters>,
     schedule: Schedule,
-    /// Ports without a readiness descriptor, which are polled in every iteration. A thread that sends to one wakes the worker itself.
+    /// Ports without a readiness descriptor, which are polled in every iteration. A thread that
+    /// sends to one wakes the worker itself.
     always_polled_ports: Vec<PortId>,
     batch: Vec<Packet>,
     clock_origin: Instant,
@@ -147,8 +151,8 @@ enum PauseState {
     Running,
     /// The worker waits for its first tables.
     Held,
-    /// The worker receives no new frames, but still processes packets from other workers. The flag is set if it has processed any since the
-    /// control thread last asked.
+    /// The worker receives no new frames, but still processes packets from other workers. The flag
+    /// is set if it has processed any since the control thread last asked.
     Finishing(bool),
     /// A hot restart has handed the ports to another process.
     HandedOff,
@@ -180,8 +184,8 @@ impl<P: Pipeline> Worker<P> {
                 && let [port] = self.schedule.hot_ports[..]
                 && !self.schedule.is_heavy(port, now)
             {
-                // In request/response traffic, poll this port for one packet first, before spending system calls on queues that are
-                // probably empty.
+                // In request/response traffic, poll this port for one packet first, before spending
+                // system calls on queues that are probably empty.
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.poll_once(now);
@@ -190,7 +194,8 @@ impl<P: Pipeline> Worker<P> {
             }
             was_drained = self.schedule.hot_ports.is_empty();
             self.busy_poll.extend_suspension(now, || self.idle_time.read());
-            // A worker that does not poll sleeps as soon as its ports are empty: the sleep checks them all.
+            // A worker that does not poll sleeps as soon as its ports are empty: the sleep checks
+            // them all.
             let is_done =
                 was_drained && self.always_polled_ports.is_empty() && self.busy_poll.is_off(now);
             if self.busy_poll.should_sleep(was_busy && !is_done, now) {
@@ -200,13 +205,15 @@ impl<P: Pipeline> Worker<P> {
             if !was_busy {
                 self.yield_core();
             }
-            // Check epoll in every iteration; otherwise a busy port would delay packets on other ports.
+            // Check epoll in every iteration; otherwise a busy port would delay packets on other
+            // ports.
             let result = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.mark_readable(&events, result.is_ok());
         }
     }
 
-    /// Yields the CPU, since the process that receives the packets just sent may be waiting to run on this core.
+    /// Yields the CPU, since the process that receives the packets just sent may be waiting to run
+    /// on this core.
     fn yield_core(&mut self) {
         let start = self.now();
         if self.busy_poll.should_yield(start) {
@@ -228,8 +235,8 @@ impl<P: Pipeline> Worker<P> {
         had_work | self.run_commands()
     }
 
-    /// Gives each hot port a turn. Heavy ones skip theirs if an earlier port had packets, whose replies would otherwise wait for them.
-    /// Returns the time after the last turn.
+    /// Gives each hot port a turn. Heavy ones skip theirs if an earlier port had packets, whose
+    /// replies would otherwise wait for them. Returns the time after the last turn.
     fn poll_hot_ports(&mut self, mut now: Nanos) -> Nanos {
         let mut had_packets = false;
         let mut index = 0;
@@ -262,8 +269,9 @@ impl<P: Pipeline> Worker<P> {
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
             self.engine.flush();
-            // If the reply was offloaded to the kernel, still count this as request/response traffic. Otherwise the worker would stop busy
-            // polling, and each new connection would have to wake it.
+            // If the reply was offloaded to the kernel, still count this as request/response
+            // traffic. Otherwise the worker would stop busy polling, and each new connection would
+            // have to wake it.
             if self.engine.pipeline().take_bypassed_reply() {
                 self.busy_poll.record_batch(PortId(u16::MAX), now);
             }
@@ -276,7 +284,8 @@ impl<P: Pipeline> Worker<P> {
         let started = self.now();
         let doorbell = Arc::clone(&self.doorbell);
         let sleep_guard = doorbell.prepare();
-        // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
+        // This last poll finds work that arrived before the worker was marked asleep; later work
+        // triggers a wake-up.
         if self.poll_once(started) {
             // Work from other threads must not keep the ports from being checked.
             let result = self.poll.poll(events, Some(Duration::ZERO));
@@ -311,8 +320,9 @@ impl<P: Pipeline> Worker<P> {
             PauseState::Finishing(had_work || self.pause_state == PauseState::Finishing(true));
     }
 
-    /// Waits for the next command while the worker is paused, and polls for packets from other workers until the new process takes over.
-    /// The ports are not watched, because frames meant for the new process would keep waking this worker.
+    /// Waits for the next command while the worker is paused, and polls for packets from other
+    /// workers until the new process takes over. The ports are not watched, because frames meant
+    /// for the new process would keep waking this worker.
     fn wait_for_command(&mut self) {
         let started = self.now();
         let Self { engine, commands, pause_state, .. } = self;
@@ -373,11 +383,13 @@ impl<P: Pipeline> Worker<P> {
     }
 
     fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
-        // Process pending messages for this port now, so that they cannot reach a later port with the same number.
+        // Process pending messages for this port now, so that they cannot reach a later port with
+        // the same number.
         let now = self.now();
         self.engine.process_pending(&mut self.batch, now);
         for device in self.engine.queue(port).map(Port::readiness).unwrap_or_default() {
-            // Deregister from epoll explicitly, since a duplicate of the queue's descriptor would keep it registered after closing.
+            // Deregister from epoll explicitly, since a duplicate of the queue's descriptor would
+            // keep it registered after closing.
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));
         }
         self.schedule.hot_ports.retain(|&other| other != port);

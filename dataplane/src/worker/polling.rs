@@ -1,22 +1,27 @@
 //! How long an idle worker polls before it sleeps.
 //!
-//! Each sleep adds about 15 µs to a round trip, but long polling takes CPU time from containers. So a worker
-//! polls longer only during request/response traffic: when batches come from alternating ports with short
-//! pauses. Where the response does not come in time, it backs off and does not poll at all, because the poll itself may be the cause:
-//! the receiver is often woken on the worker's core, and a yield does not reach it if it is in another cgroup, as every container is.
-//! Each direction backs off by itself, since a poll for a response from another host delays nothing.
+//! Each sleep adds about 15 µs to a round trip, but long polling takes CPU time from containers. So
+//! a worker polls longer only during request/response traffic: when batches come from alternating
+//! ports with short pauses. Where the response does not come in time, it backs off and does not
+//! poll at all, because the poll itself may be the cause: the receiver is often woken on the
+//! worker's core, and a yield does not reach it if it is in another cgroup, as every container is.
+//! Each direction backs off by itself, since a poll for a response from another host delays
+//! nothing.
 //!
-//! With alternating ports it also yields its core between polls, since the receiver may be waiting for it. A
-//! CPU-bound thread keeps a yielded core for a whole time slice, but is preempted by a worker that wakes up.
-//! So a long yield suspends polling, and it stays suspended while the host has no idle time. Further long yields
-//! would not show that: in a cgroup with a high weight they are rare, although polling still delays the receiver.
+//! With alternating ports it also yields its core between polls, since the receiver may be waiting
+//! for it. A CPU-bound thread keeps a yielded core for a whole time slice, but is preempted by a
+//! worker that wakes up. So a long yield suspends polling, and it stays suspended while the host
+//! has no idle time. Further long yields would not show that: in a cgroup with a high weight they
+//! are rare, although polling still delays the receiver.
 //!
-//! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)), pinning and `SCHED_FIFO` do not speed up round trips. Nice -20 gains
-//! up to 40 % there, but only within one cgroup, so not for the packaged service, and it costs 20 % of the HTTP requests on 32 connections,
-//! whose batches get smaller. `SCHED_FIFO` could starve the host.
+//! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)), pinning and `SCHED_FIFO` do
+//! not speed up round trips. Nice -20 gains up to 40 % there, but only within one cgroup, so not
+//! for the packaged service, and it costs 20 % of the HTTP requests on 32 connections, whose
+//! batches get smaller. `SCHED_FIFO` could starve the host.
 //!
 //! io_uring is slower than reading until a queue is empty.
-//! A timed sleep of 100 to 250 µs, to collect larger batches, gains nothing for HTTP on 32 connections.
+//! A timed sleep of 100 to 250 µs, to collect larger batches, gains nothing for HTTP on 32
+//! connections.
 
 use std::time::Duration;
 
@@ -25,19 +30,22 @@ use crate::time::Nanos;
 
 /// The extended polling time, as a multiple of [`Policy::linger`](super::Policy::linger).
 const EXTENSION_FACTOR: u64 = 10;
-/// A gap between batches counts as request/response traffic if it is at most this many times the normal polling time. The value allows for
-/// the latency of a wake-up.
+/// A gap between batches counts as request/response traffic if it is at most this many times the
+/// normal polling time. The value allows for the latency of a wake-up.
 const SHORT_PAUSE_FACTOR: u64 = 13;
 const MAX_BACKOFF: u32 = 512;
 
-/// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole time slice.
+/// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole
+/// time slice.
 const LONG_YIELD_NS: u64 = 500_000;
-/// The minimum time in nanoseconds for which a long yield suspends busy polling. The suspension grows if another long yield follows within
-/// [`LONG_YIELD_RECURRENCE_NS`]. It must exceed 10 ms, the resolution of the host's idle time counter.
+/// The minimum time in nanoseconds for which a long yield suspends busy polling. The suspension
+/// grows if another long yield follows within [`LONG_YIELD_RECURRENCE_NS`]. It must exceed 10 ms,
+/// the resolution of the host's idle time counter.
 const MIN_SUSPENSION_NS: u64 = 16_000_000;
 const MAX_SUSPENSION_NS: u64 = 16 * MIN_SUSPENSION_NS;
 const LONG_YIELD_RECURRENCE_NS: u64 = 10_000_000;
-/// The host counts as saturated if the total idle time of its cores is less than the elapsed time divided by this number.
+/// The host counts as saturated if the total idle time of its cores is less than the elapsed time
+/// divided by this number.
 const SATURATION_IDLE_DIVISOR: u64 = 8;
 
 /// How long the worker polls after a batch.
@@ -50,8 +58,8 @@ enum Period {
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Backoff {
-    /// The number of extended periods to skip after one that received no packet. Each empty period triples the number, and each
-    /// successful one reduces it by a quarter.
+    /// The number of extended periods to skip after one that received no packet. Each empty period
+    /// triples the number, and each successful one reduces it by a quarter.
     periods: u32,
     periods_to_skip: u32,
 }
@@ -70,7 +78,8 @@ pub(super) struct Polling {
     /// The duration and the end time of the last suspension of busy polling, in nanoseconds.
     suspension_ns: u64,
     suspended_until: Nanos,
-    /// The time at which the current suspension of busy polling began or was extended, and the host's total idle time at that moment.
+    /// The time at which the current suspension of busy polling began or was extended, and the
+    /// host's total idle time at that moment.
     idle_sample: Option<(Nanos, Nanos)>,
 }
 
@@ -133,7 +142,8 @@ impl Polling {
         self.ports_alternate && now >= self.suspended_until
     }
 
-    /// Records how long a CPU yield took, and suspends busy polling after a long one. `idle_time` reads the total idle time of all cores.
+    /// Records how long a CPU yield took, and suspends busy polling after a long one. `idle_time`
+    /// reads the total idle time of all cores.
     pub(super) fn record_yield(
         &mut self,
         start: Nanos,
@@ -190,7 +200,8 @@ mod tests {
         Nanos(count * 1000)
     }
 
-    /// Simulates 4,000 batches that are `pause` microseconds apart, and returns how many microseconds the worker polled after each.
+    /// Simulates 4,000 batches that are `pause` microseconds apart, and returns how many
+    /// microseconds the worker polled after each.
     fn polling_times(polling: &mut Polling, ports: [u16; 2], pause: u64) -> Vec<u64> {
         let mut time = polling.last_batch.1.0 / 1000;
         let time_polling = |port: u16| {
@@ -231,7 +242,8 @@ mod tests {
         for port in [0, 1].into_iter().cycle().take(4000) {
             polling.record_batch(PortId(port), micros(time));
             polling.should_sleep(true, micros(time));
-            // The receiver of port 0's packets runs only once the worker sleeps. Both receivers take 30 µs.
+            // The receiver of port 0's packets runs only once the worker sleeps. Both receivers
+            // take 30 µs.
             let limit = if port == 0 { 1000 } else { 30 };
             let slept_after =
                 (0..limit).find(|waited| polling.should_sleep(false, micros(time + waited)));
@@ -248,7 +260,8 @@ mod tests {
         assert!(!polling.should_yield(micros(0)), "no traffic");
         polling.record_batch(PortId(1), micros(0));
         let mut now = 0;
-        // Simulates a pause and then a yield, both in microseconds, and returns how many milliseconds busy polling is suspended.
+        // Simulates a pause and then a yield, both in microseconds, and returns how many
+        // milliseconds busy polling is suspended.
         let mut suspension_ms = |pause, length| {
             now += pause + length;
             polling.record_yield(micros(now - length), micros(now), || None);

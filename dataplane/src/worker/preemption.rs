@@ -1,8 +1,10 @@
 //! Whether a worker that wakes up preempts the thread on its core.
 //!
-//! With its service's CPU weight, it always would, and the thread is usually the sender. A program with many connections would be
-//! interrupted at each write, and every batch would have one packet. So while wake-ups are frequent, the worker runs under `SCHED_BATCH`
-//! (sched(7)) and waits until the sender blocks. A CPU-bound thread does not block, so the first long sleep ends that, with a backoff.
+//! With its service's CPU weight, it always would, and the thread is usually the sender. A program
+//! with many connections would be interrupted at each write, and every batch would have one packet.
+//! So while wake-ups are frequent, the worker runs under `SCHED_BATCH` (sched(7)) and waits until
+//! the sender blocks. A CPU-bound thread does not block, so the first long sleep ends that, with a
+//! backoff.
 
 use std::ops::Range;
 
@@ -12,7 +14,8 @@ use crate::time::Nanos;
 /// Wake-ups are frequent after this many consecutive sleeps of at most [`SHORT_SLEEP_NS`].
 const FREQUENT_WAKEUPS: u32 = 32;
 const SHORT_SLEEP_NS: u64 = 200_000;
-/// The lengths of a sleep that may include other threads' time slices. A longer one is a pause in the traffic.
+/// The lengths of a sleep that may include other threads' time slices. A longer one is a pause in
+/// the traffic.
 const STALL_NS: Range<u64> = 1_500_000..20_000_000;
 /// A stall within this time after the worker stopped preempting increases the backoff.
 const TRIAL_NS: u64 = 40_000_000;
@@ -76,8 +79,8 @@ impl Preemption {
 mod tests {
     use super::*;
 
-    /// Simulates a minute of sleeps, whose length in microseconds depends on whether the worker preempts. Returns the numbers of sleeps
-    /// with and without preemption.
+    /// Simulates a minute of sleeps, whose length in microseconds depends on whether the worker
+    /// preempts. Returns the numbers of sleeps with and without preemption.
     fn count_sleeps(lengths: [u64; 2]) -> [u32; 2] {
         let mut preemption = Preemption::default();
         let mut counts = [0; 2];

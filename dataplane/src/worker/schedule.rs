@@ -1,8 +1,10 @@
-//! Shares a worker's time between the ports that have frames, so that a flood delays only the port that it comes from.
+//! Shares a worker's time between the ports that have frames, so that a flood delays only the port
+//! that it comes from.
 //!
-//! Packets differ in cost by a factor of a thousand: a broadcast is copied to every port. So a turn is limited to the number of packets
-//! that took about [`QUANTUM`] before. A port whose turn was long is *heavy*. As with the old flows of FQ-CoDel (RFC 8290), it yields to
-//! the others, but only for as long as its turn took, and only while they have packets.
+//! Packets differ in cost by a factor of a thousand: a broadcast is copied to every port. So a turn
+//! is limited to the number of packets that took about [`QUANTUM`] before. A port whose turn was
+//! long is *heavy*. As with the old flows of FQ-CoDel (RFC 8290), it yields to the others, but only
+//! for as long as its turn took, and only while they have packets.
 
 use crate::engine::BATCH;
 use crate::ids::PortId;
@@ -16,7 +18,8 @@ const MAX_YIELD: Nanos = Nanos(8 * QUANTUM.0);
 
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    /// The ports that had frames at their last poll. Those that have just become readable are first.
+    /// The ports that had frames at their last poll. Those that have just become readable are
+    /// first.
     pub(super) hot_ports: Vec<PortId>,
     /// By port number.
     shares: Vec<Share>,

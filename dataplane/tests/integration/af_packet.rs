@@ -29,7 +29,8 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
             };
             worker.ask(move |_| count_drops()).unwrap()
         };
-        // Record the initial drop counts, which include frames that a container sent before the other port was attached.
+        // Record the initial drop counts, which include frames that a container sent before the
+        // other port was attached.
         let drops_at_start = sides.each_ref().map(worker_drops);
         for to in addresses(2) {
             check_echo(&sides, to);
@@ -44,15 +45,17 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
     }
 }
 
-/// TCP segments that the kernel rejected, for example for their checksum. `InErrs` also counts a repeated SYN-ACK, which is excluded
-/// because a worker that is descheduled for a second during a handshake causes one.
+/// TCP segments that the kernel rejected, for example for their checksum. `InErrs` also counts a
+/// repeated SYN-ACK, which is excluded because a worker that is descheduled for a second during a
+/// handshake causes one.
 fn tcp_rx_errors() -> u64 {
     let repeated_syns = kernel_counter("netstat", "TcpExt:", "TCPSYNChallenge");
     let errors = kernel_counter("snmp", "Tcp:", "InErrs").saturating_sub(repeated_syns);
     errors + kernel_counter("snmp", "Tcp:", "InCsumErrors")
 }
 
-/// Reads a counter from a file of `/proc/net` in which each group has a row of names and a row of values.
+/// Reads a counter from a file of `/proc/net` in which each group has a row of names and a row of
+/// values.
 fn kernel_counter(file: &str, group: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
     let mut rows = text.lines().filter(|row| row.starts_with(group)).map(|row| row.split(' '));

@@ -52,7 +52,8 @@ impl Fixture {
         self.stats_handles.clear();
         for (side, program) in self.endpoints.iter().zip(&mut self.programs) {
             let mut queue = None;
-            // Retry, because the kernel releases a device queue only some time after its last socket was closed.
+            // Retry, because the kernel releases a device queue only some time after its last
+            // socket was closed.
             wait_until("the port opens", || {
                 let result = self.switch.run(|| open(&self.umem, port_settings(side)));
                 !queue.insert(result).as_ref().is_err_and(Error::is_busy)
@@ -65,7 +66,8 @@ impl Fixture {
         }
     }
 
-    /// Polls the first port until its status is not `More`, since the kernel sends frames at any time. Discards the frames.
+    /// Polls the first port until its status is not `More`, since the kernel sends frames at any
+    /// time. Discards the frames.
     fn poll(&self) -> ReceiveStatus {
         let (port, mut batch) = (self.endpoints[0].port, Vec::new());
         let command = move |worker: &mut Worker<CrossConnect>| {
@@ -78,7 +80,8 @@ impl Fixture {
         self.worker.ask(command).unwrap()
     }
 
-    /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all frames are free.
+    /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all
+    /// frames are free.
     fn close_ports(&self) {
         self.endpoints.iter().for_each(|side| self.worker.detach(side.port).unwrap());
         for stats in self.stats_handles.iter().map(|meter| meter.read()) {
@@ -87,7 +90,8 @@ impl Fixture {
         assert_eq!(free_frames(&self.worker), POOL_SIZES);
     }
 
-    /// Checks that the worker's port counters balance: frames received = frames transmitted + drops.
+    /// Checks that the worker's port counters balance: frames received = frames transmitted +
+    /// drops.
     fn assert_frames_conserved(&self) {
         let ports = self.endpoints.each_ref().map(|side| &side.counters);
         let rx_total: u64 = ports.iter().map(|port| port.rx_packets.read()).sum();

@@ -82,7 +82,8 @@ pub(crate) fn free_frames(worker: &Handle<CrossConnect>) -> (usize, usize) {
     worker.ask(|worker| worker.engine().pool().free()).unwrap()
 }
 
-/// A container that is connected through a veth. Its [addresses](netdev::testing::addresses) are those of host number `port + 1`.
+/// A container that is connected through a veth. Its [addresses](netdev::testing::addresses) are
+/// those of host number `port + 1`.
 pub(crate) struct Endpoint {
     pub(crate) port: PortId,
     pub(crate) container: TempNetns,
@@ -117,7 +118,8 @@ impl Endpoint {
     }
 }
 
-/// Sends a TCP stream that spans many windows and has an odd length to the server at `to`, and checks that it is echoed back intact.
+/// Sends a TCP stream that spans many windows and has an odd length to the server at `to`, and
+/// checks that it is echoed back intact.
 pub(crate) fn check_echo([client, server]: &[Endpoint; 2], to: IpAddr) {
     let with_timeouts = |stream: TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();

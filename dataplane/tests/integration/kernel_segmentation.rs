@@ -60,7 +60,8 @@ fn kernel_segments_a_coalesced_packet_into_the_originals() {
 /// Linux 7 raises smaller TCP segment sizes to this (`TCP_MIN_GSO_SIZE` in include/net/tcp.h).
 const MIN_GSO_SIZE: u16 = 8;
 
-/// Random GSO packet descriptions, restricted to those that the kernel accepts: it drops GSO packets with only one segment.
+/// Random GSO packet descriptions, restricted to those that the kernel accepts: it drops GSO
+/// packets with only one segment.
 fn kernel_specs() -> impl Iterator<Item = GsoSpec> {
     let mut runner = TestRunner::deterministic();
     (0..CASES).map(move |_| {

@@ -1,4 +1,5 @@
-//! Tests of the crate's public interface. Those with devices need root, and run in temporary namespaces.
+//! Tests of the crate's public interface. Those with devices need root, and run in temporary
+//! namespaces.
 #![allow(unsafe_code)]
 
 mod af_packet;

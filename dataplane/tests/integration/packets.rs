@@ -1,4 +1,5 @@
-//! Builds GSO packets for tests, using an independent stack (etherparse) and a naive word-by-word checksum.
+//! Builds GSO packets for tests, using an independent stack (etherparse) and a naive word-by-word
+//! checksum.
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
@@ -130,7 +131,8 @@ pub(crate) fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec
     (0..plan.count()).map(write_segment).collect()
 }
 
-/// Coalesces consecutive segments as GRO does, and returns each resulting packet with its offload state.
+/// Coalesces consecutive segments as GRO does, and returns each resulting packet with its offload
+/// state.
 pub(crate) fn coalesce(segments: &[OffloadedFrame]) -> Vec<OffloadedFrame> {
     let (mut packets, mut rest) = (Vec::new(), segments.iter().peekable());
     while let Some((frame, offload)) = rest.next() {

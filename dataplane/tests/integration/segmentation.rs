@@ -14,8 +14,8 @@ use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, segment_all};
 
 const MAX_UDP_SEGMENTS: usize = 64;
 
-/// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload. Panics if a checksum or a length is
-/// wrong.
+/// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload.
+/// Panics if a checksum or a length is wrong.
 fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     let parsed = LaxSlicedPacket::from_ethernet(frame).unwrap();
     assert!(parsed.stop_err.is_none(), "{:?}", parsed.stop_err);
@@ -50,7 +50,8 @@ fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     }
 }
 
-/// Describes a typical bulk-transfer GSO packet: `segments` full segments and a last one of 67 bytes.
+/// Describes a typical bulk-transfer GSO packet: `segments` full segments and a last one of 67
+/// bytes.
 fn bulk_spec(udp: bool, v6: bool, segments: usize) -> GsoSpec {
     GsoSpec {
         v6,
@@ -208,7 +209,8 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
     assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
 
-/// Whether GRO still coalesces two segments after `bits` are flipped in byte number `byte` of the second.
+/// Whether GRO still coalesces two segments after `bits` are flipped in byte number `byte` of the
+/// second.
 fn joins_after_flip(udp: bool, v6: bool, byte: usize, bits: u8) -> bool {
     let mut segments = bulk_segments(udp, v6);
     segments[1].0[byte] ^= bits;
@@ -231,7 +233,8 @@ fn set_ip_id(frame: &mut [u8], id: u16) {
 #[test]
 fn gro_coalesces_only_segments_with_matching_headers() {
     assert!(joins_after_flip(false, false, 0, 0) && joins_after_flip(true, true, 0, 0));
-    // The offsets of the Ethernet, IP (without options) and TCP or UDP header fields whose change must prevent coalescing.
+    // The offsets of the Ethernet, IP (without options) and TCP or UDP header fields whose change
+    // must prevent coalescing.
     let ethernet_offsets = [0, 6, 12];
     let ipv4_offsets = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6_offsets = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
@@ -249,7 +252,8 @@ fn gro_coalesces_only_segments_with_matching_headers() {
     }
 }
 
-/// Whether GRO still starts coalescing at the first of several segments, after `change` has modified that segment.
+/// Whether GRO still starts coalescing at the first of several segments, after `change` has
+/// modified that segment.
 fn starts_run_after(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> bool {
     let (mut frame, mut offload) = bulk_segments(udp, false).swap_remove(0);
     change(&mut frame, &mut offload);

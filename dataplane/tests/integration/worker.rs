@@ -23,8 +23,8 @@ const IN_PORT: PortId = PortId(0);
 const OUT_PORT: PortId = PortId(1);
 const ROUNDS: u8 = 67;
 
-/// Sends packets one at a time through two sleeping workers: the first owns `IN_PORT` and the second `OUT_PORT`. Returns the number of
-/// packets that the second worker traced.
+/// Sends packets one at a time through two sleeping workers: the first owns `IN_PORT` and the
+/// second `OUT_PORT`. Returns the number of packets that the second worker traced.
 fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
     let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
     let [first_slot, second_slot] = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
@@ -124,7 +124,8 @@ fn worker_keeps_running_while_a_queue_closes() {
     thread::scope(|scope| {
         scope.spawn(|| worker.detach(IN_PORT).unwrap());
         close_started.recv_timeout(TIMEOUT).unwrap();
-        // While the queue is closing, the worker still runs commands, and the queue's frames are not freed yet.
+        // While the queue is closing, the worker still runs commands, and the queue's frames are
+        // not freed yet.
         assert_eq!(free_frames(&worker), free_while_open);
         allow_close.send(()).unwrap();
     });

@@ -46,7 +46,8 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
             let no_socket_drops = old_program.counters().unwrap().unserved;
             assert!(no_socket_drops >= DATAGRAM_COUNT, "heddle's, without a socket");
 
-            // Change the VNI, as a configuration reload would. The host's traffic must be unaffected.
+            // Change the VNI, as a configuration reload would. The host's traffic must be
+            // unaffected.
             old_program.set_rules([port_rule(), vxlan_rule(8)]).unwrap();
             host.expect_only_host_traffic();
             drop(old_program);
@@ -73,7 +74,8 @@ fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
         let (host, bpffs) = (Host::new(), Bpffs::mount());
         let mut program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
-        // Redirect the host's own MAC address, since the host would ignore frames for any other address even without XDP.
+        // Redirect the host's own MAC address, since the host would ignore frames for any other
+        // address even without XDP.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
         let passed_count = program.counters().unwrap().passed;
@@ -113,8 +115,8 @@ impl Host {
         Self { ifindex: near.index, mac: near.mac, peer_socket, host_socket, published_socket }
     }
 
-    /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so any that leaked would have arrived by the
-    /// check.
+    /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so any
+    /// that leaked would have arrived by the check.
     fn expect_only_host_traffic(&self) {
         (0..DATAGRAM_COUNT).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
         self.expect_arrivals(&self.host_socket);

@@ -1,5 +1,5 @@
-//! Test helper: a packet socket that injects frames unchanged into a TAP from the kernel's side, each with a virtio-net header. The
-//! workspace's end-to-end tests use it as well.
+//! Test helper: a packet socket that injects frames unchanged into a TAP from the kernel's side,
+//! each with a virtio-net header. The workspace's end-to-end tests use it as well.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -10,15 +10,18 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest frame that workers accept.
 pub const MAX_LEN: usize = 3 << 16;
 
-/// The maximum number of ordinary GSO packets into which a BIG TCP frame is split. Each but the last is more than half full.
+/// The maximum number of ordinary GSO packets into which a BIG TCP frame is split. Each but the
+/// last is more than half full.
 pub const MAX_PARTS: usize = MAX_LEN.div_ceil(MAX_PART_PAYLOAD / 2);
 
-/// The maximum payload of each GSO packet that a BIG TCP packet is split into. `packet.h` must use the same value.
+/// The maximum payload of each GSO packet that a BIG TCP packet is split into. `packet.h` must use
+/// the same value.
 const MAX_PART_PAYLOAD: usize = 0xffff - 120;
 
 const L3_OFFSET: usize = ethernet::HEADER_LEN;
 
-/// The length and the first bytes of the IPv6 hop-by-hop header with the jumbo payload option, which many kernels add (RFC 2675, 2).
+/// The length and the first bytes of the IPv6 hop-by-hop header with the jumbo payload option,
+/// which many kernels add (RFC 2675, 2).
 const JUMBO_HEADER_LEN: usize = 8;
 const JUMBO_BEFORE_TCP: [u8; 4] = [protocol::TCP, 0, 0xc2, 4];
 
@@ -32,7 +35,8 @@ pub struct BigPacket<'f> {
     offload: Offload,
 }
 
-/// Whether a frame of `len` bytes that starts with `head` looks like a BIG TCP packet. It is not validated.
+/// Whether a frame of `len` bytes that starts with `head` looks like a BIG TCP packet. It is not
+/// validated.
 #[inline]
 pub fn is_big_tcp(head: &[u8], len: usize, gso: Gso) -> bool {
     let has_no_length =
@@ -99,7 +103,8 @@ impl Part<'_> {
         self.big_packet.l2_l3_headers.len() + self.big_packet.tcp_header.len() + self.payload.len()
     }
 
-    /// Writes this GSO packet into `frame`, which must have exactly its length, and returns its offload state.
+    /// Writes this GSO packet into `frame`, which must have exactly its length, and returns its
+    /// offload state.
     pub fn write(&self, frame: &mut [u8]) -> Option<Offload> {
         let BigPacket { l2_l3_headers, tcp_header, offload, .. } = self.big_packet;
         let (headers, l4) = frame.split_at_mut_checked(l2_l3_headers.len())?;
@@ -161,7 +166,8 @@ mod tests {
 
     const SEQUENCE: u32 = u32::MAX - 67;
 
-    /// Builds a BIG TCP packet with FIN set. Over IPv6, it has a hop-by-hop header of `jumbo` bytes.
+    /// Builds a BIG TCP packet with FIN set. Over IPv6, it has a hop-by-hop header of `jumbo`
+    /// bytes.
     fn big_packet(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
         let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
         let (ip, length_at) = match gso {

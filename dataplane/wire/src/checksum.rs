@@ -8,7 +8,8 @@ pub use super::sum::{Sum, copy_and_sum, update, update_partial};
 use super::{ipv4, ipv6, protocol, udp};
 use crate::offload::{Checksum, Offload};
 
-/// The checksum sum of the IPv4 pseudo-header (RFC 9293, 3.1). `length` is the layer 4 length in bytes.
+/// The checksum sum of the IPv4 pseudo-header (RFC 9293, 3.1). `length` is the layer 4 length in
+/// bytes.
 #[inline]
 pub fn pseudo_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) -> Sum {
     Sum::long(u32::from_be_bytes(source))
@@ -17,7 +18,8 @@ pub fn pseudo_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u1
         .combine(Sum::word(length))
 }
 
-/// The checksum sum of the IPv6 pseudo-header (RFC 8200, 8.1). `length` is the layer 4 length in bytes.
+/// The checksum sum of the IPv6 pseudo-header (RFC 8200, 8.1). `length` is the layer 4 length in
+/// bytes.
 #[inline]
 pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], protocol: u8, length: u32) -> Sum {
     Sum::of(source)
@@ -26,7 +28,8 @@ pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], protocol: u8, length
         .combine(Sum::long(length))
 }
 
-/// The pseudo-header sum of the IP packet in `frame`, whose header offsets are `layers`, for a layer 4 length of `length` bytes.
+/// The pseudo-header sum of the IP packet in `frame`, whose header offsets are `layers`, for a
+/// layer 4 length of `length` bytes.
 #[inline]
 pub(super) fn pseudo_sum(frame: &[u8], layers: &Layers, length: u16) -> Sum {
     let packet = frame.get(layers.l3..).unwrap_or_default();
@@ -219,7 +222,8 @@ mod tests {
         ) {
             let (old, original) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
             bytes[..2].copy_from_slice(&word.to_be_bytes());
-            // Skip all-zero cases, where the two one's-complement representations of zero differ. A real header is never all zero.
+            // Skip all-zero cases, where the two one's-complement representations of zero differ. A
+            // real header is never all zero.
             prop_assume!(bytes.iter().any(|byte| *byte != 0) && original.fold().get() != 0);
             let (old, new) = (Sum::word(old), Sum::word(word));
             prop_assert_eq!(update(original.checksum(), old, new), Sum::of(&bytes).checksum());

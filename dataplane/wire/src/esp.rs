@@ -37,7 +37,8 @@ pub struct Header {
     pub spi: U32,
     /// The low 32 bits of the sequence number. The high bits of an extended one are not sent.
     pub sequence_number: U32,
-    /// The IV. Together with the key's salt it forms the AEAD nonce, so it must never repeat under one key (RFC 4106, 3.1).
+    /// The IV. Together with the key's salt it forms the AEAD nonce, so it must never repeat under
+    /// one key (RFC 4106, 3.1).
     pub initialization_vector: U64,
 }
 

@@ -1,6 +1,7 @@
-//! Reachability probes that measure how long a new endpoint takes to become reachable across the cluster. One host sends a request to the
-//! endpoint's MAC address, and the endpoint's host replies on its behalf, so the endpoint sees neither frame. Probes use the first local
-//! experimental ethertype (IEEE 802-2014, 9.2.3).
+//! Reachability probes that measure how long a new endpoint takes to become reachable across the
+//! cluster. One host sends a request to the endpoint's MAC address, and the endpoint's host replies
+//! on its behalf, so the endpoint sees neither frame. Probes use the first local experimental
+//! ethertype (IEEE 802-2014, 9.2.3).
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ struct Frame {
     age_us: U64,
 }
 
-/// A probe that tests whether a new endpoint on another host is reachable yet, or that host's reply.
+/// A probe that tests whether a new endpoint on another host is reachable yet, or that host's
+/// reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Greeting {
     /// A request, which tests whether the endpoint is reachable.

@@ -22,11 +22,13 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest headers of a segment: Ethernet with two tags, IPv6, TCP with all options.
 const MAX_HEADERS_LEN: usize = 22 + 40 + 60;
 
-/// The maximum length of a coalesced packet, including the link header, so that every offset and length fits 16 bits.
+/// The maximum length of a coalesced packet, including the link header, so that every offset and
+/// length fits 16 bits.
 const MAX_FRAME_LEN: usize = 65_535;
 
-/// The maximum number of datagrams per GSO packet. It equals the kernel's GRO limit (`UDP_GRO_CNT_MAX`), and its limit for packets with a
-/// virtio-net header before Linux 6.9 (`UDP_MAX_SEGMENTS`, 128 since then).
+/// The maximum number of datagrams per GSO packet. It equals the kernel's GRO limit
+/// (`UDP_GRO_CNT_MAX`), and its limit for packets with a virtio-net header before Linux 6.9
+/// (`UDP_MAX_SEGMENTS`, 128 since then).
 const MAX_DATAGRAMS: usize = 64;
 
 /// Consecutive segments of one flow (a *run*) that are coalesced into one GSO packet.
@@ -52,7 +54,8 @@ struct Segment {
     gso: Gso,
     /// The offset of the payload in the frame. The payload extends to the end of the IP packet.
     payload_at: usize,
-    /// The payload size of each segment. A frame that is already a GSO packet holds several segments.
+    /// The payload size of each segment. A frame that is already a GSO packet holds several
+    /// segments.
     segment_size: usize,
     /// The TCP sequence number of the first byte; zero for UDP.
     sequence_number: u32,
@@ -69,13 +72,15 @@ struct Ipv4IdSequence {
 }
 
 impl Run {
-    /// Starts coalescing with `frame` as the first segment; `None` if no other segment could follow it.
+    /// Starts coalescing with `frame` as the first segment; `None` if no other segment could follow
+    /// it.
     ///
     /// It verifies an unverified checksum, which [`Run::finish`] then reports as verified.
     #[inline]
     pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
         let head = Segment::parse(frame, offload)?;
-        // Do not coalesce after a padded frame, because its Ethernet padding would end up in the middle of the GSO packet.
+        // Do not coalesce after a padded frame, because its Ethernet padding would end up in the
+        // middle of the GSO packet.
         let is_unpadded = head.layers.end == frame.len();
         let can_extend =
             head.flags & (tcp::PSH | tcp::FIN) == 0 && head.payload_len() % head.segment_size == 0;
@@ -98,15 +103,16 @@ impl Run {
         })
     }
 
-    /// Adds `frame` to the GSO packet if it is the flow's next segment, and returns the byte range of its payload,
-    /// without Ethernet padding. Otherwise it changes nothing.
+    /// Adds `frame` to the GSO packet if it is the flow's next segment, and returns the byte range
+    /// of its payload, without Ethernet padding. Otherwise it changes nothing.
     #[inline]
     pub fn accept(&mut self, frame: &[u8], offload: Offload) -> Option<Range<usize>> {
         self.accept_if(frame, offload, |next| has_valid_checksums(frame, &next.layers, offload))
     }
 
-    /// Appends `frame` to the coalesced TCP packet in `merged`, if it is the next segment and its payload fits. `merged` must hold the
-    /// [bytes coalesced so far](Self::frame_len). The checksum is verified while the payload is copied.
+    /// Appends `frame` to the coalesced TCP packet in `merged`, if it is the next segment and its
+    /// payload fits. `merged` must hold the [bytes coalesced so far](Self::frame_len). The checksum
+    /// is verified while the payload is copied.
     #[inline]
     pub fn append(&mut self, frame: &[u8], merged: &mut [u8]) -> bool {
         let free_space = merged.get_mut(self.frame_len()..).unwrap_or_default();
@@ -126,7 +132,8 @@ impl Run {
         self.accept_if(frame, Offload::PLAIN, copy_and_verify).is_some()
     }
 
-    /// Like [`Run::accept`], with `is_valid` as the checksum test. It is called only for a segment that can otherwise be coalesced.
+    /// Like [`Run::accept`], with `is_valid` as the checksum test. It is called only for a segment
+    /// that can otherwise be coalesced.
     #[inline(always)]
     fn accept_if(
         &mut self,
@@ -168,15 +175,18 @@ impl Run {
         !self.has_ended
     }
 
-    /// The length in bytes of the coalesced packet: the first frame and the payloads of all following segments.
+    /// The length in bytes of the coalesced packet: the first frame and the payloads of all
+    /// following segments.
     #[inline(always)]
     pub const fn frame_len(&self) -> usize {
         self.head.payload_at + self.payload_len
     }
 
-    /// Rewrites the headers of `head`, the first segment, to describe the whole coalesced packet, and returns that packet's offload state.
+    /// Rewrites the headers of `head`, the first segment, to describe the whole coalesced packet,
+    /// and returns that packet's offload state.
     ///
-    /// If nothing was coalesced, the bytes and the state are unchanged, except that an unverified checksum is now marked as verified.
+    /// If nothing was coalesced, the bytes and the state are unchanged, except that an unverified
+    /// checksum is now marked as verified.
     #[inline]
     pub fn finish(self, head: &mut [u8]) -> Offload {
         if self.payload_len == self.head.payload_len() {
@@ -201,8 +211,9 @@ impl Run {
         }
     }
 
-    /// Whether the GSO type, size and sequence number of `next` allow it to follow the coalesced segments. The IP
-    /// version needs no check, because the ethertype is compared with the other header fields.
+    /// Whether the GSO type, size and sequence number of `next` allow it to follow the coalesced
+    /// segments. The IP version needs no check, because the ethertype is compared with the other
+    /// header fields.
     #[inline(always)]
     fn is_next_segment(&self, next: &Segment) -> bool {
         let is_gso = next.payload_len() > next.segment_size;
@@ -290,7 +301,8 @@ impl Segment {
         })
     }
 
-    /// Sets the segment size from `offload`; `None` if a pending offload refers to another header than this segment's.
+    /// Sets the segment size from `offload`; `None` if a pending offload refers to another header
+    /// than this segment's.
     #[inline(always)]
     fn with_segment_size(mut self, offload: Offload) -> Option<Self> {
         let csum_offset = match self.gso {
@@ -304,7 +316,8 @@ impl Segment {
         }
         if offload.is_super() {
             self.segment_size = usize::from(offload.gso_size);
-            // An unverified GSO packet is not coalesced: its checksum field does not validate its individual segments.
+            // An unverified GSO packet is not coalesced: its checksum field does not validate its
+            // individual segments.
             let is_valid =
                 offload.gso == self.gso && (1..=self.payload_len()).contains(&self.segment_size);
             return (is_valid && offload.checksum != Checksum::Unverified).then_some(self);
@@ -326,7 +339,8 @@ impl Ipv4IdSequence {
         Self { last_id, is_constant: (segment_count > 1).then_some(false) }
     }
 
-    /// The IPv4 ID state after adding `next`; `None` if its ID is neither the next in sequence nor a permitted repeat (with DF).
+    /// The IPv4 ID state after adding `next`; `None` if its ID is neither the next in sequence nor
+    /// a permitted repeat (with DF).
     #[inline(always)]
     fn followed_by(self, frame: &[u8], next: &Segment) -> Option<Self> {
         if next.layers.version == Version::V6 {
@@ -345,8 +359,8 @@ impl Ipv4IdSequence {
     }
 }
 
-/// Whether a segment's checksums are valid or trusted. The IPv4 header checksum is always verified, since recomputing it for the coalesced
-/// packet would hide an error.
+/// Whether a segment's checksums are valid or trusted. The IPv4 header checksum is always verified,
+/// since recomputing it for the coalesced packet would hide an error.
 #[inline(always)]
 fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     has_valid_ip_header(frame, layers)
@@ -355,7 +369,8 @@ fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool 
 
 #[inline(always)]
 fn has_valid_ip_header(frame: &[u8], layers: &Layers) -> bool {
-    // A fixed-size header (IPv4 options are never coalesced) lets the compiler unroll the checksum loop.
+    // A fixed-size header (IPv4 options are never coalesced) lets the compiler unroll the checksum
+    // loop.
     let ipv4_bytes = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
     layers.version == Version::V6 || ipv4_bytes().is_some_and(|header| Sum::of(header).is_right())
 }

@@ -38,7 +38,8 @@ pub struct Record {
 pub enum Interest {
     /// The host is a member.
     Wanted,
-    /// The host has left the group, or stopped listening to some of its sources. Other hosts may still be members.
+    /// The host has left the group, or stopped listening to some of its sources. Other hosts may
+    /// still be members.
     Left,
 }
 
@@ -157,7 +158,8 @@ pub(super) fn group_address(octets: impl Into<IpAddr>) -> Option<IpAddr> {
     Some(octets.into()).filter(IpAddr::is_multicast)
 }
 
-/// Makes the message for a report or leave of the older protocol versions, which name a single group.
+/// Makes the message for a report or leave of the older protocol versions, which name a single
+/// group.
 pub(super) fn single_report(group: impl Into<IpAddr>, wish: Interest) -> Option<Message> {
     Some(Message::Report(vec![Record { group: group_address(group)?, wish }]))
 }

@@ -44,7 +44,8 @@ pub enum SegmentationError {
     BadHeader(usize),
     #[error("the packet has no payload")]
     Empty,
-    /// The partial checksum's offsets do not point at the TCP or UDP header that is being segmented.
+    /// The partial checksum's offsets do not point at the TCP or UDP header that is being
+    /// segmented.
     #[error(
         "the checksum starts at {start} with its field at {offset}, the layer 4 header at {l4}"
     )]
@@ -87,8 +88,8 @@ enum IpFields {
     V6,
 }
 
-/// The layer 4 header fields that change per segment. `common_sum` is the checksum sum of the pseudo-header and the header, excluding those
-/// fields, the lengths and the checksum.
+/// The layer 4 header fields that change per segment. `common_sum` is the checksum sum of the
+/// pseudo-header and the header, excluding those fields, the lengths and the checksum.
 #[derive(Clone, Copy, Debug)]
 enum TransportFields {
     Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, common_sum: Sum },
@@ -129,7 +130,8 @@ impl Segmentation {
         })
     }
 
-    /// The number of segments, at least 1. A segment size of one byte gives up to 65,515, so limit it for untrusted senders.
+    /// The number of segments, at least 1. A segment size of one byte gives up to 65,515, so limit
+    /// it for untrusted senders.
     #[inline(always)]
     pub const fn count(&self) -> usize {
         self.segment_count
@@ -192,8 +194,8 @@ impl Segmentation {
         Ok(start..self.payload_end.min(start + self.gso_size))
     }
 
-    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is the payload's checksum
-    /// sum, or `None` to leave the checksum partial.
+    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is the
+    /// payload's checksum sum, or `None` to leave the checksum partial.
     #[inline(always)]
     fn patch_headers(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
         let l4_len = to_u16(self.payload_offset - self.l4 + length);
@@ -245,7 +247,8 @@ impl IpFields {
         Ok(Self::V4 { identification: header.identification.get(), common_sum })
     }
 
-    /// Patches a segment's IP header, including any options or extension headers, for a layer 4 length of `l4_len` bytes.
+    /// Patches a segment's IP header, including any options or extension headers, for a layer 4
+    /// length of `l4_len` bytes.
     #[inline(always)]
     fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
         let length = to_u16(header.len()).wrapping_add(l4_len);
@@ -330,7 +333,8 @@ impl TransportFields {
             }
             Self::Udp { pseudo, common_sum } => {
                 let Ok((header, _)) = udp::Header::mut_from_prefix(header) else { return };
-                // The UDP length is summed twice, since it appears in both the pseudo-header and the UDP header.
+                // The UDP length is summed twice, since it appears in both the pseudo-header and
+                // the UDP header.
                 let length_sum = Sum::word(length);
                 header.length = U16::new(length);
                 header.checksum = match payload {
@@ -347,7 +351,8 @@ impl TransportFields {
 }
 
 impl Position {
-    /// The number of payload bytes in all earlier segments, which is added to the TCP sequence number.
+    /// The number of payload bytes in all earlier segments, which is added to the TCP sequence
+    /// number.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "below 65,536: it lies in an IP packet")]
     const fn sequence_offset(self) -> u32 {
@@ -386,7 +391,8 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     }
 }
 
-/// Rejects a partial checksum that is not that of the segmented TCP or UDP header, since it would stay wrong in every segment.
+/// Rejects a partial checksum that is not that of the segmented TCP or UDP header, since it would
+/// stay wrong in every segment.
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected_offset = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };

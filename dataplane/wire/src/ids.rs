@@ -66,7 +66,8 @@ impl FromStr for MacAddr {
     type Err = BadMac;
 
     fn from_str(text: &str) -> Result<Self, BadMac> {
-        // Accepted formats: six octets separated by `:` or `-`, Cisco's three dotted groups, or 12 hex digits.
+        // Accepted formats: six octets separated by `:` or `-`, Cisco's three dotted groups, or 12
+        // hex digits.
         let (parts, width): (Vec<_>, _) = match text.chars().find(|c| ":-.".contains(*c)) {
             Some('.') => (text.split('.').collect(), 4),
             Some(separator) => (text.split(separator).collect(), 2),
@@ -81,7 +82,8 @@ impl FromStr for MacAddr {
     }
 }
 
-/// The ID of a switch port, which is its index in the port table. IDs are reused after an RCU grace period.
+/// The ID of a switch port, which is its index in the port table. IDs are reused after an RCU grace
+/// period.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Display)]
 #[repr(transparent)]
 pub struct PortId(pub u16);

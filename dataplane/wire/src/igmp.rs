@@ -43,7 +43,8 @@ pub const MAX_RECORDS: usize = 140;
 pub struct Header {
     /// The message type.
     pub kind: u8,
-    /// The maximum response time in tenths of a second. Version 3 encodes values from 128 on as floating point.
+    /// The maximum response time in tenths of a second. Version 3 encodes values from 128 on as
+    /// floating point.
     pub max_resp: u8,
     /// The checksum of the whole message.
     pub checksum: U16,
@@ -51,7 +52,8 @@ pub struct Header {
     pub group: [u8; 4],
 }
 
-/// Whether this IGMP type is a membership query, report or leave. Other types belong to protocols such as DVMRP.
+/// Whether this IGMP type is a membership query, report or leave. Other types belong to protocols
+/// such as DVMRP.
 #[inline]
 pub const fn is_of_membership(kind: u8) -> bool {
     matches!(kind, QUERY | REPORT_V1 | REPORT_V2 | LEAVE | REPORT_V3)

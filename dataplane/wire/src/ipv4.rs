@@ -99,7 +99,8 @@ impl Header {
     }
 }
 
-/// Computes and writes the checksum of an IPv4 header. `header` must be the whole header, including options.
+/// Computes and writes the checksum of an IPv4 header. `header` must be the whole header, including
+/// options.
 ///
 /// A header shorter than [`HEADER_LEN`] is left unchanged.
 #[inline]

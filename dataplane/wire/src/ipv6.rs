@@ -135,8 +135,8 @@ pub fn upper_layer(packet: &[u8]) -> Option<UpperLayer> {
     None
 }
 
-/// Finds a packet's fragment header, and its offset from the start of the IPv6 header. `None` if the packet is not a fragment, or if
-/// [`upper_layer`] cannot parse it.
+/// Finds a packet's fragment header, and its offset from the start of the IPv6 header. `None` if
+/// the packet is not a fragment, or if [`upper_layer`] cannot parse it.
 pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
     let (header, _) = Header::ref_from_prefix(packet).ok()?;
     let mut upper =
@@ -164,7 +164,8 @@ fn skip_extension(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
         upper.fragment |= fragment.offset_bytes() != 0 || fragment.more_fragments();
         return Some(fragment.offset_bytes() != 0);
     }
-    // The header starts with the next header's type and its own length, in 8-byte units excluding the first (RFC 8200, 4.3, 4.4, 4.6).
+    // The header starts with the next header's type and its own length, in 8-byte units excluding
+    // the first (RFC 8200, 4.3, 4.4, 4.6).
     let [next_header, length, ..] = *rest else { return None };
     let header_len = 8 * (usize::from(length) + 1);
     upper.protocol = next_header;

@@ -49,7 +49,8 @@ pub trait HeaderLayout: FromBytes + KnownLayout + Immutable + Unaligned {}
 
 impl<T: FromBytes + KnownLayout + Immutable + Unaligned> HeaderLayout for T {}
 
-/// Implements the conversions from and to `String` that serde uses, for a type with `FromStr` and `Display`.
+/// Implements the conversions from and to `String` that serde uses, for a type with `FromStr` and
+/// `Display`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! string_conversions {

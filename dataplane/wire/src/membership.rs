@@ -58,7 +58,8 @@ fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
     Some(ReceivedMessage { source: ip.source().into(), message })
 }
 
-/// Parses an MLD message. Its source must be link-local (RFC 3810, 5), or for a report may be unspecified (RFC 3590, 4).
+/// Parses an MLD message. Its source must be link-local (RFC 3810, 5), or for a report may be
+/// unspecified (RFC 3590, 4).
 fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let length = u32::try_from(payload.len()).ok()?;

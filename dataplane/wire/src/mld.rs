@@ -44,7 +44,8 @@ pub struct Header {
     pub code: u8,
     /// The checksum of the pseudo-header and the message.
     pub checksum: U16,
-    /// The maximum response delay in milliseconds. Version 2 encodes large values as floating point.
+    /// The maximum response delay in milliseconds. Version 2 encodes large values as floating
+    /// point.
     pub max_resp: U16,
     /// Zero.
     pub reserved: U16,
@@ -77,7 +78,8 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let max_resp_code = header.max_resp.get();
     let max_resp_ms = match (rest.len(), max_resp_code) {
         (0, _) | (4.., ..0x8000) => max_resp_code.into(),
-        // A floating-point time code like IGMP's 8-bit one, with a 12-bit mantissa (RFC 3810, 5.1.3).
+        // A floating-point time code like IGMP's 8-bit one, with a 12-bit mantissa (RFC 3810,
+        // 5.1.3).
         (4.., _) => u64::from(max_resp_code & 0xfff | 0x1000) << ((max_resp_code >> 12 & 7) + 3),
         _ => return None,
     };

@@ -13,8 +13,9 @@ pub enum Checksum {
     Unverified,
     /// The checksum is complete, and a device or heddle has verified it.
     Verified,
-    /// The checksum field holds only the pseudo-header's sum. The bytes from [`Offload::csum_start`] to the end must still be added to it.
-    /// The packet's contents are trusted without verification.
+    /// The checksum field holds only the pseudo-header's sum. The bytes from
+    /// [`Offload::csum_start`] to the end must still be added to it. The packet's contents are
+    /// trusted without verification.
     Partial,
 }
 

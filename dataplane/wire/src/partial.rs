@@ -13,7 +13,8 @@ use super::layers::Layers;
 use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
 
-/// The maximum number of VLAN tags that are skipped: a trunk port's tag, a service tag and a customer tag.
+/// The maximum number of VLAN tags that are skipped: a trunk port's tag, a service tag and a
+/// customer tag.
 const MAX_TAGS: usize = 3;
 
 /// Detects a partial TCP or UDP checksum, and returns the frame's offload state.
@@ -32,11 +33,11 @@ pub fn recognise(frame: &[u8]) -> Offload {
     }
 }
 
-/// Detects a partial inner TCP or UDP checksum in a VXLAN packet, and returns its offload state with offsets from the outer frame's start.
-/// `None` for any other frame.
+/// Detects a partial inner TCP or UDP checksum in a VXLAN packet, and returns its offload state
+/// with offsets from the outer frame's start. `None` for any other frame.
 ///
-/// A complete checksum that happens to equal the pseudo-header's sum is also reported as partial. That is harmless, because completing it
-/// gives the same value.
+/// A complete checksum that happens to equal the pseudo-header's sum is also reported as partial.
+/// That is harmless, because completing it gives the same value.
 #[inline]
 pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
     find_inner_partial_checksum(frame).map(|(_, partial)| partial)
@@ -44,9 +45,9 @@ pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
 
 /// Completes the partial inner checksum of a VXLAN packet, and returns whether it did.
 ///
-/// The sender computed the outer checksum as if the inner one were complete (local checksum offload,
-/// `Documentation/networking/checksum-offloads.rst`). If completion would leave the outer checksum wrong, the datagram is not such a packet
-/// and is left unchanged.
+/// The sender computed the outer checksum as if the inner one were complete (local checksum
+/// offload, `Documentation/networking/checksum-offloads.rst`). If completion would leave the outer
+/// checksum wrong, the datagram is not such a packet and is left unchanged.
 #[inline]
 pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     let Some((outer, mut partial)) = find_inner_partial_checksum(frame) else { return false };
@@ -61,7 +62,8 @@ pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     is_completed
 }
 
-/// For a VXLAN packet with a partial inner checksum: the outer header offsets, and the offload state of the inner checksum.
+/// For a VXLAN packet with a partial inner checksum: the outer header offsets, and the offload
+/// state of the inner checksum.
 #[inline(always)]
 fn find_inner_partial_checksum(frame: &[u8]) -> Option<(Layers, Offload)> {
     let outer = Layers::of(frame)?;
@@ -75,8 +77,9 @@ fn find_inner_partial_checksum(frame: &[u8]) -> Option<(Layers, Offload)> {
     (layers.end == inner.len()).then_some((outer, partial))
 }
 
-/// If a frame's checksum field holds only the pseudo-header's sum, returns its header offsets and its offload state as a
-/// partial checksum. `offset` is the length of any outer headers before the frame.
+/// If a frame's checksum field holds only the pseudo-header's sum, returns its header offsets and
+/// its offload state as a partial checksum. `offset` is the length of any outer headers before the
+/// frame.
 #[inline(always)]
 fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
@@ -90,10 +93,12 @@ fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offloa
     Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
 }
 
-/// Whether the offsets of a partial checksum, if the frame has one, point at the layer 4 checksum field.
+/// Whether the offsets of a partial checksum, if the frame has one, point at the layer 4 checksum
+/// field.
 ///
-/// heddle or a NIC writes the checksum after filtering, and the sender controls its value, so at any other offset it could overwrite
-/// addresses, ports or flags. In a tunnel, the offsets may refer to the inner packet.
+/// heddle or a NIC writes the checksum after filtering, and the sender controls its value, so at
+/// any other offset it could overwrite addresses, ports or flags. In a tunnel, the offsets may
+/// refer to the inner packet.
 #[inline]
 pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     if offload.checksum != Checksum::Partial {
@@ -132,7 +137,8 @@ fn checksum_field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
     let length = u16::try_from(layer4.len()).ok()?;
     match layers.protocol {
         protocol::TCP if layer4.len() >= tcp::HEADER_LEN => Some((tcp::CHECKSUM_OFFSET, length)),
-        // Use the length from the IP header: in packets from a kernel, UDP's own length field has the same value.
+        // Use the length from the IP header: in packets from a kernel, UDP's own length field has
+        // the same value.
         protocol::UDP if layer4.len() >= udp::HEADER_LEN => Some((udp::CHECKSUM_OFFSET, length)),
         _ => None,
     }
@@ -179,7 +185,8 @@ mod tests {
             .prop_map(|(v6, tcp, tagged, payload)| FrameSpec { v6, tcp, tagged, payload })
     }
 
-    /// Builds a frame whose two payload bytes make its complete checksum equal the pseudo-header's sum, so that it looks partial.
+    /// Builds a frame whose two payload bytes make its complete checksum equal the pseudo-header's
+    /// sum, so that it looks partial.
     fn ambiguous_frame(v6: bool, tcp: bool) -> Vec<u8> {
         let spec_with =
             |word: u16| FrameSpec { v6, tcp, tagged: false, payload: word.to_be_bytes().into() };
@@ -210,7 +217,8 @@ mod tests {
         }
     }
 
-    /// Encapsulates `inner` in VXLAN. The outer UDP checksum is computed as if the payload were `summed_bytes`, or is zero for `None`.
+    /// Encapsulates `inner` in VXLAN. The outer UDP checksum is computed as if the payload were
+    /// `summed_bytes`, or is zero for `None`.
     fn encapsulate(inner: &[u8], summed_bytes: Option<&[u8]>, v6: bool) -> Vec<u8> {
         let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed_bytes.unwrap_or(inner)].concat();
         let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete_frame();
@@ -237,7 +245,8 @@ mod tests {
             prop_assert_eq!(&frame, &expected);
             prop_assert_eq!(recognise_in_tunnel(&frame), None);
 
-            // If the outer checksum is already valid, the payload only looks like a partial checksum, and must stay unchanged.
+            // If the outer checksum is already valid, the payload only looks like a partial
+            // checksum, and must stay unchanged.
             let mut lookalike = encapsulate(&partial, Some(&partial), v6);
             prop_assert!(!complete_in_tunnel(&mut lookalike));
             prop_assert_eq!(lookalike, encapsulate(&partial, Some(&partial), v6));
@@ -291,8 +300,8 @@ mod tests {
             assert!(accepts(&frame, l4 + 8, expected) && !accepts(&frame, l4, expected));
             assert!(!accepts(&frame[..frame.len() - 1], l4 + 8, expected), "it is not whole");
         }
-        // A partial checksum behind an MPLS header is accepted, since heddle cannot parse MPLS to check it. One in an ARP packet is
-        // rejected.
+        // A partial checksum behind an MPLS header is accepted, since heddle cannot parse MPLS to
+        // check it. One in an ARP packet is rejected.
         let non_ip_frame = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
         let mpls = non_ip_frame([0x88, 0x47]);
         assert!(accepts(&mpls, 38, 16) && !accepts(&mpls, 6, 0));

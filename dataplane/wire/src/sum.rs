@@ -11,7 +11,8 @@ const BLOCK_LEN: usize = 64;
 
 /// A one's-complement sum of 16-bit words, not yet folded to 16 bits.
 ///
-/// It is kept modulo 2^64 - 1, using end-around carry. That preserves the 16-bit sum, because 2^16 - 1 divides 2^64 - 1.
+/// It is kept modulo 2^64 - 1, using end-around carry. That preserves the 16-bit sum, because
+/// 2^16 - 1 divides 2^64 - 1.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Sum(u64);
 
@@ -74,7 +75,8 @@ impl Sum {
     /// Folds the sum to 16 bits, which is the value of a partial checksum's field.
     #[inline(always)]
     pub const fn fold(self) -> U16 {
-        // Adding a value to its half-width rotation leaves the one's-complement sum of both halves in the upper half.
+        // Adding a value to its half-width rotation leaves the one's-complement sum of both halves
+        // in the upper half.
         let sum = (self.0.wrapping_add(self.0.rotate_left(32)) >> 32) as u32;
         let sum = (sum.wrapping_add(sum.rotate_left(16)) >> 16) as u16;
         U16::from_bytes(sum.to_ne_bytes())
@@ -115,16 +117,18 @@ impl Sum {
     }
 }
 
-/// Per-lane running sums of 64-bit words, for SIMD instructions, which have no carry flag. The sums wrap around, but the lost carries can
-/// be recovered from separate sums of the words' upper halves.
+/// Per-lane running sums of 64-bit words, for SIMD instructions, which have no carry flag. The sums
+/// wrap around, but the lost carries can be recovered from separate sums of the words' upper
+/// halves.
 #[derive(Clone, Copy, Default)]
 struct LaneSums {
     wrapping_sums: [u64; BLOCK_LEN / 8],
     high_half_sums: [u64; BLOCK_LEN / 8],
 }
 
-// Each loop is a separate function that returns the lanes in memory, because LLVM vectorises it only when the lanes are stored
-// contiguously. AVX2 is no faster, since summing packets is limited by memory bandwidth.
+// Each loop is a separate function that returns the lanes in memory, because LLVM vectorises it
+// only when the lanes are stored contiguously. AVX2 is no faster, since summing packets is limited
+// by memory bandwidth.
 impl LaneSums {
     #[inline(never)]
     fn from_blocks(blocks: &[[u8; BLOCK_LEN]]) -> Self {
@@ -135,7 +139,8 @@ impl LaneSums {
     fn copy_and_add(from: &[[u8; BLOCK_LEN]], to: &mut [[u8; BLOCK_LEN]]) -> Self {
         let mut lanes = Self::default();
         for (to, from) in to.iter_mut().zip(from) {
-            // Copy the block to a local, so that the compiler does not load it again after the store.
+            // Copy the block to a local, so that the compiler does not load it again after the
+            // store.
             let block = *from;
             lanes = lanes.add_block(&block);
             *to = block;
@@ -154,7 +159,8 @@ impl LaneSums {
         self
     }
 
-    /// Combines the lanes by summing their lower and upper halves separately, which cannot overflow below 2^29 blocks.
+    /// Combines the lanes by summing their lower and upper halves separately, which cannot overflow
+    /// below 2^29 blocks.
     #[inline(always)]
     fn sum(self) -> Sum {
         let mut low = 0u64;
@@ -168,7 +174,8 @@ impl LaneSums {
     }
 }
 
-/// Copies `source` to `target`, up to the shorter one's length, and returns the sum of the copied bytes.
+/// Copies `source` to `target`, up to the shorter one's length, and returns the sum of the copied
+/// bytes.
 #[inline]
 pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let length = source.len().min(target.len());
@@ -193,7 +200,8 @@ pub fn update(checksum: U16, old: Sum, new: Sum) -> U16 {
     Sum::word(!checksum.get()).without(old).combine(new).checksum()
 }
 
-/// Updates a partial checksum (an uncomplemented sum) after the pseudo-header's sum has changed from `old` to `new`.
+/// Updates a partial checksum (an uncomplemented sum) after the pseudo-header's sum has changed
+/// from `old` to `new`.
 #[inline(always)]
 pub fn update_partial(sum: U16, old: Sum, new: Sum) -> U16 {
     Sum::word(sum.get()).without(old).combine(new).fold()

@@ -1,4 +1,5 @@
-//! Frames for the tests of this and other crates, built and checked by an independent stack (etherparse).
+//! Frames for the tests of this and other crates, built and checked by an independent stack
+//! (etherparse).
 
 use std::fmt::Debug;
 

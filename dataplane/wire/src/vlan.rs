@@ -47,7 +47,8 @@ impl Marking {
     const SERVICE_TAG_FLAG: u16 = 1;
 }
 
-/// A frame's outermost VLAN tag: the TPID and the TCI that follow the MAC addresses, in host byte order.
+/// A frame's outermost VLAN tag: the TPID and the TCI that follow the MAC addresses, in host byte
+/// order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tag {
     /// The tag's type: [`ethernet::VLAN`] or [`ethernet::SERVICE_VLAN`].

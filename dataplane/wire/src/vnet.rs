@@ -88,7 +88,8 @@ impl Header {
 
     /// Encodes the virtio-net header for `frame`, which must include at least all protocol headers.
     ///
-    /// The kernel accepts a GSO packet only if its checksum is partial, which holds for packets from a kernel or from [`gro`](super::gro).
+    /// The kernel accepts a GSO packet only if its checksum is partial, which holds for packets
+    /// from a kernel or from [`gro`](super::gro).
     #[inline]
     pub fn from_offload(offload: Offload, frame: &[u8]) -> Self {
         let mut header = Self::default();

@@ -16,15 +16,18 @@ use crate::lab::{Error, Result, process};
 use crate::pipeline::measure::on_core;
 use crate::threads::join;
 
-/// Frames per second during table changes: one every 10 µs, so that a pause of that length causes loss.
+/// Frames per second during table changes: one every 10 µs, so that a pause of that length causes
+/// loss.
 const FRAME_RATE: f64 = 100_000.0;
 
 const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number of endpoints that each reload adds or removes. They are in-memory ports, so that no kernel device setup is measured.
+/// The number of endpoints that each reload adds or removes. They are in-memory ports, so that no
+/// kernel device setup is measured.
 const ENDPOINTS_PER_CHANGE: usize = 50;
 
-/// The number of services in the large configuration, and the daemon's memory target for them in MiB.
+/// The number of services in the large configuration, and the daemon's memory target for them in
+/// MiB.
 const SERVICE_COUNT: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
 const MEMORY_QUANTITY: &str = "own memory";

@@ -1,8 +1,8 @@
 //! Noisy-neighbour benchmark: the share of TCP throughput that two containers lose while a third
 //! floods heddle.
 //!
-//! Generating frames takes CPU time, as any other program could. The baseline is therefore the throughput while the same
-//! frames are sent to the flooding container's loopback device.
+//! Generating frames takes CPU time, as any other program could. The baseline is therefore the
+//! throughput while the same frames are sent to the flooding container's loopback device.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
@@ -25,17 +25,21 @@ use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
 use crate::threads::join;
 
-/// The maximum throughput loss of the other containers while the flooding one has [`RATE_LIMITS`], in percent.
+/// The maximum throughput loss of the other containers while the flooding one has [`RATE_LIMITS`],
+/// in percent.
 const MAX_LOSS_PERCENT: f64 = 25.0;
 const RATE_LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
-/// The number of samples per round when the flooder is rate-limited. On few cores, consecutive samples differ by up to 50 %.
+/// The number of samples per round when the flooder is rate-limited. On few cores, consecutive
+/// samples differ by up to 50 %.
 const SAMPLES_PER_ROUND: usize = 49;
-/// The uncertainty of the median loss after one round of samples, in percentage points. It shrinks with the square root of the rounds.
+/// The uncertainty of the median loss after one round of samples, in percentage points. It shrinks
+/// with the square root of the rounds.
 const UNCERTAINTY_PERCENT: f64 = 8.0;
 const MAX_ROUNDS: u8 = 10;
 const SAMPLE_TIME: Duration = Duration::from_millis(300);
 const LOSS_QUANTITY: &str = "throughput lost";
-/// The index of the flooding container in the network. Indices 0 and 1 are the TCP client and server.
+/// The index of the flooding container in the network. Indices 0 and 1 are the TCP client and
+/// server.
 const FLOODER_INDEX: u8 = 2;
 
 /// Ethernet frames that the flooding container sends repeatedly.
@@ -74,7 +78,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-/// Samples the throughput loss until its median is below [`MAX_LOSS_PERCENT`] by more than the uncertainty, for at most [`MAX_ROUNDS`].
+/// Samples the throughput loss until its median is below [`MAX_LOSS_PERCENT`] by more than the
+/// uncertainty, for at most [`MAX_ROUNDS`].
 fn sample_until_significant(sample: impl Fn() -> Result<f64>) -> Result<Vec<f64>> {
     let mut losses = Vec::new();
     for round in 1..=MAX_ROUNDS {
@@ -148,7 +153,8 @@ fn resolve_mac(lab: &Lab, container: &Container, address: IpAddr) -> Result<MacA
     }
 }
 
-/// Returns 1,000 copies of a frame, each with up to three bytes overwritten at random. The seed is fixed.
+/// Returns 1,000 copies of a frame, each with up to three bytes overwritten at random. The seed is
+/// fixed.
 fn corrupt_copies(frame: &[u8]) -> Frames {
     let mut random = Random(67);
     let corrupt_copy = |_| {

@@ -1,5 +1,5 @@
-//! Cross-host benchmarks: heddle's overlay against kernel VXLAN with and without ESP, and its encrypted
-//! overlay against cleartext kernel VXLAN and wireguard-go.
+//! Cross-host benchmarks: heddle's overlay against kernel VXLAN with and without ESP, and its
+//! encrypted overlay against cleartext kernel VXLAN and wireguard-go.
 
 use super::Comparison;
 use super::table::{Reading, Table};
@@ -14,7 +14,8 @@ use crate::lab::{Result, network, vxlan};
 
 pub(super) const KERNEL_VXLAN: &str = "kernel VXLAN";
 
-/// The baseline whose hosts also track connections and masquerade egress traffic, as hosts with heddle or Docker do.
+/// The baseline whose hosts also track connections and masquerade egress traffic, as hosts with
+/// heddle or Docker do.
 pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
 
 pub(super) const KERNEL_ESP: &str = "kernel VXLAN in ESP";

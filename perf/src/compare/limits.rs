@@ -33,7 +33,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     let time = if context.options.quick { context.budget.time } else { TRANSFER_TIME };
     for (kind, limits) in LIMIT_CASES {
         let testbed = context.new_testbed("limits")?;
-        // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
+        // These keys are appended to the configuration, whose last table is the server's
+        // `[[port]]`, so they limit that port.
         let limits_toml = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
@@ -60,8 +61,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-/// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
-/// speed up to use the whole limit.
+/// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream
+/// that ends last does not speed up to use the whole limit.
 fn steady_rate(testbed: &Testbed<'_>, direction: Direction, time: Duration) -> Result<f64> {
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));

@@ -1,5 +1,5 @@
-//! `heddle perf compare`, `limits` and `deadlines`: run the same topology and traffic through heddle
-//! and through each available baseline, with interleaved repeats.
+//! `heddle perf compare`, `limits` and `deadlines`: run the same topology and traffic through
+//! heddle and through each available baseline, with interleaved repeats.
 
 mod apps;
 mod changes;
@@ -51,16 +51,19 @@ impl Options {
     }
 }
 
-/// Options of `heddle perf compare` that restrict which rows are measured, and how often heddle and its baseline alternate.
+/// Options of `heddle perf compare` that restrict which rows are measured, and how often heddle and
+/// its baseline alternate.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct Selection {
-    /// The number of short, alternating measurements of heddle and its baseline in the TCP tables and in `apps`. If it is set, these tables
-    /// compare only heddle's default configuration with their main baseline.
+    /// The number of short, alternating measurements of heddle and its baseline in the TCP tables
+    /// and in `apps`. If it is set, these tables compare only heddle's default configuration with
+    /// their main baseline.
     pub pairs: Option<NonZeroUsize>,
     /// Substrings that select [rows](row_names) by name; empty for all.
     pub rows: Vec<String>,
-    /// Whether the machine is emulated with one nanosecond per instruction, so that the table `esp` reports instructions.
+    /// Whether the machine is emulated with one nanosecond per instruction, so that the table `esp`
+    /// reports instructions.
     pub clock_counts_instructions: bool,
 }
 
@@ -70,7 +73,8 @@ impl Selection {
     }
 }
 
-/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker` and `vpp`.
+/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker`
+/// and `vpp`.
 pub fn row_names() -> impl Iterator<Item = String> {
     let vpp_rows = vpp::WORKLOADS.map(str::to_owned);
     packets::row_names().chain(app_rows()).chain(docker::row_names()).chain(vpp_rows)
@@ -78,7 +82,8 @@ pub fn row_names() -> impl Iterator<Item = String> {
 
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
-/// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
+/// All tables: the name on the command line (consecutive tables may share one), the heading, and
+/// the measuring function.
 const BENCHMARKS: [(&str, &str, Measure); 16] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
@@ -109,8 +114,8 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// Measures the tables that the options name, and adds them to `document`.
 ///
 /// # Errors
-/// If the lab cannot be built, heddle fails, or `cancel` was set. An unavailable baseline is only noted in the
-/// document.
+/// If the lab cannot be built, heddle fails, or `cancel` was set. An unavailable baseline is only
+/// noted in the document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<()> {
     run_selection(options, Selection::default(), cancel, document)
 }
@@ -143,9 +148,9 @@ pub fn run_selection(
     Ok(())
 }
 
-/// `heddle perf limits`: measures the TCP rate under an endpoint's limits, and the throughput that a flood from one
-/// container costs the others. Adds the figures to `document`, and returns one line for each whose median misses its
-/// target. [`Options::tables`] is ignored.
+/// `heddle perf limits`: measures the TCP rate under an endpoint's limits, and the throughput that
+/// a flood from one container costs the others. Adds the figures to `document`, and returns one
+/// line for each whose median misses its target. [`Options::tables`] is ignored.
 ///
 /// # Errors
 /// If the lab can't be made, heddle fails, or `cancel` was set.
@@ -157,9 +162,10 @@ pub fn limits(options: &Options, cancel: &Cancel, document: &mut Document) -> Re
     Ok(document.figures.iter().filter_map(target_miss_text).collect())
 }
 
-/// `heddle perf deadlines`: measures the times of restarts, changes and failure detection, for the groups in
-/// [`Options::tables`]. Adds the figures to `document`. Returns one line for each measurement that failed and,
-/// unless [`Options::quick`] is set, for each median that misses its target.
+/// `heddle perf deadlines`: measures the times of restarts, changes and failure detection, for the
+/// groups in [`Options::tables`]. Adds the figures to `document`. Returns one line for each
+/// measurement that failed and, unless [`Options::quick`] is set, for each median that misses its
+/// target.
 ///
 /// # Errors
 /// If the lab can't be made, or `cancel` was set.
@@ -193,7 +199,8 @@ fn target_miss_text(figure: &Figure) -> Option<String> {
 /// The name of the in-memory pipeline benchmark, which has no baseline.
 const PIPELINE_TABLE: &str = "pipeline";
 
-/// The duration of each alternating measurement with [`Selection::pairs`]. It is short, because a VM's speed changes within seconds.
+/// The duration of each alternating measurement with [`Selection::pairs`]. It is short, because a
+/// VM's speed changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
 /// How long idle CPU is measured.
@@ -229,7 +236,8 @@ struct Comparison<'a> {
     budget: MeasurementBudget,
     selection: Selection,
     cancel: &'a Cancel,
-    /// The cores of the packet generator and of the system under test; the same on a single-core machine.
+    /// The cores of the packet generator and of the system under test; the same on a single-core
+    /// machine.
     cores: [usize; 2],
     progress: ProgressBar,
     testbed_count: AtomicU32,
@@ -249,14 +257,15 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// Whether to measure the system named `subject`. With [`Selection::pairs`], only heddle, `baseline` and two related variants are.
+    /// Whether to measure the system named `subject`. With [`Selection::pairs`], only heddle,
+    /// `baseline` and two related variants are.
     fn should_measure(&self, subject: &str, baseline: &str) -> bool {
         let paired_systems = [HEDDLE, baseline, tcp::HEDDLE_SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
         self.selection.pairs.is_none() || paired_systems.contains(&subject)
     }
 
-    /// The indices of the systems under test, in measurement order. Every second repeat is reversed, so that a drift of the machine's speed
-    /// favours no system.
+    /// The indices of the systems under test, in measurement order. Every second repeat is
+    /// reversed, so that a drift of the machine's speed favours no system.
     fn run_order(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
         (0..self.rounds(self.budget.repeats)).flat_map(move |repeat| {
             (0..subjects)
@@ -274,7 +283,8 @@ impl<'a> Comparison<'a> {
         self.selection.pairs.map_or(self.budget.time, |_| PAIRED_DURATION)
     }
 
-    /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
+    /// The highest CPU use of these heddle processes without traffic. It is reported because a
+    /// switch can lower its latency by polling.
     fn measure_idle_cpu(&self, pids: &[u32]) -> Result<Reading> {
         let window = if self.options.quick { self.budget.time } else { IDLE_WINDOW };
         // The first window is discarded: in it, the flows of the preceding traffic expire.

@@ -1,5 +1,5 @@
-//! Kubernetes benchmark: heddle against the kernel's [pod network](flannel). No kubelet runs: the real CNI plugins
-//! attach the pods, and the nodes have kube-proxy's rules.
+//! Kubernetes benchmark: heddle against the kernel's [pod network](flannel). No kubelet runs: the
+//! real CNI plugins attach the pods, and the nodes have kube-proxy's rules.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,8 +27,9 @@ const KERNEL_BASELINE: &str = "bridge plugin, kernel VXLAN";
 const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
 const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
-/// The traffic paths to measure: (name, node of the server, whether the client uses a ClusterIP). Direct paths come first, because heddle
-/// tracks all connections of a pod once it has used a ClusterIP.
+/// The traffic paths to measure: (name, node of the server, whether the client uses a ClusterIP).
+/// Direct paths come first, because heddle tracks all connections of a pod once it has used a
+/// ClusterIP.
 const TRAFFIC_CASES: [(&str, usize, bool); 4] = [
     ("pod to pod, one node", 0, false),
     ("pod to pod, two nodes", 1, false),
@@ -114,8 +115,8 @@ impl<'a> PodNetwork<'a> {
     fn with_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self> {
         let paths = CNI_PATH.map(|directory| Path::new(directory).join("bridge"));
         let plugin = paths.into_iter().find(|path| path.exists());
-        let plugin = plugin
-            .ok_or_else(|| Error::Unavailable("the CNI plugins are not installed".into()))?;
+        let plugin =
+            plugin.ok_or_else(|| Error::Unavailable("the CNI plugins are not installed".into()))?;
         for (number, node) in nodes.iter().enumerate() {
             let script = flannel::commands(number, DEVICE);
             node.netns().run(|| process::run(Command::new("sh").args(["-ec", &script])))??;
@@ -164,8 +165,8 @@ fn cluster_ip(node: usize) -> IpAddr {
     Ipv4Addr::new(10, 96, 0, if node == 0 { 10 } else { 11 }).into()
 }
 
-/// The netfilter chains of kube-proxy 1.34 that packets to a ClusterIP traverse. The rules match all ports, because the test servers listen
-/// on ephemeral ones.
+/// The netfilter chains of kube-proxy 1.34 that packets to a ClusterIP traverse. The rules match
+/// all ports, because the test servers listen on ephemeral ones.
 fn kube_proxy_rules(backends: [IpAddr; 2]) -> String {
     let (range, [near, far]) = (POD_RANGE[0], [0, 1].map(cluster_ip));
     let services = backends.iter().enumerate().map(|(number, backend)| {

@@ -54,8 +54,8 @@ impl<'a> Table<'a> {
         figure.disturbed = figure.disturbed.take().or(disturbed);
     }
 
-    /// Sets a figure's target. For heddle's figure it is an absolute value; for a baseline's, the required ratio of heddle to that
-    /// baseline.
+    /// Sets a figure's target. For heddle's figure it is an absolute value; for a baseline's, the
+    /// required ratio of heddle to that baseline.
     pub(super) fn set_target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
         if let Some(figure) = self.figure_mut(workload, quantity, subject) {
             figure.target = Some(ratio);
@@ -77,8 +77,8 @@ impl<'a> Table<'a> {
         self.document.unavailable.push(Unavailable { table, subject, reason });
     }
 
-    /// Returns the value of a successful set-up. On failure, records `subject` as unavailable and returns `None`; only cancellation is an
-    /// error.
+    /// Returns the value of a successful set-up. On failure, records `subject` as unavailable and
+    /// returns `None`; only cancellation is an error.
     pub(super) fn or_unavailable<T>(
         &mut self,
         subject: &str,

@@ -199,8 +199,8 @@ impl SocketWorkload {
         matches!(self, Self::Bulk { v6: true, .. })
     }
 
-    /// Runs the workload once, and adds its readings to the table. `replicas` are further servers behind the
-    /// pair's address.
+    /// Runs the workload once, and adds its readings to the table. `replicas` are further servers
+    /// behind the pair's address.
     pub(super) fn measure(
         self,
         pair: &Pair<'_>,

@@ -1,4 +1,5 @@
-//! Bar charts of the HTML report: one bar per system under test, with its range, target and reference value.
+//! Bar charts of the HTML report: one bar per system under test, with its range, target and
+//! reference value.
 
 use maud::{Markup, html};
 
@@ -13,7 +14,8 @@ pub(super) struct BarChart<'a> {
 }
 
 impl<'a> BarChart<'a> {
-    /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
+    /// The bar charts of a table: throughput, and every figure with a baseline, target or
+    /// reference.
     pub(super) fn for_table(document: &'a Document, table: &str) -> Vec<Self> {
         let figures = document.figures_of(table).filter(|figure| figure.key.at.is_none());
         let build_chart = |figures: Vec<&'a Figure>| {
@@ -95,7 +97,8 @@ fn draw_bar(
     }
 }
 
-/// heddle's target value in the figure's unit. A baseline's figure stores the target as a ratio, which is converted here.
+/// heddle's target value in the figure's unit. A baseline's figure stores the target as a ratio,
+/// which is converted here.
 fn target_value(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }

@@ -34,7 +34,8 @@ pub struct Diff {
     pub only_old: Vec<Key>,
     /// Figures of the new document that the old one lacks.
     pub only_new: Vec<Key>,
-    /// Whether the processor, the core count or the kernel differ, in which case only ratios are comparable.
+    /// Whether the processor, the core count or the kernel differ, in which case only ratios are
+    /// comparable.
     pub other_machine: bool,
 }
 
@@ -119,7 +120,8 @@ fn keys_only_in(from: &Document, to: &Document) -> Vec<Key> {
 
 type Comparison = Result<Option<Change>, String>;
 
-/// Compares one of heddle's figures: by its ratio to each baseline that both reports have, or else by value.
+/// Compares one of heddle's figures: by its ratio to each baseline that both reports have, or else
+/// by value.
 fn compare_figure(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> {
     let [old, new] = figures;
     if old.key.subject != HEDDLE {
@@ -178,8 +180,8 @@ fn detect_change(figure: &Figure, peer: Option<&str>, [old, new]: [Repeats; 2]) 
     Ok(Some(Change { key, peer, unit, old, new, verdict }))
 }
 
-/// The probability that `n` values all lie above or below `m` values of the same distribution: two of the (n +
-/// m)! / (n! m!) orders.
+/// The probability that `n` values all lie above or below `m` values of the same distribution: two
+/// of the (n + m)! / (n! m!) orders.
 fn p_value(n: usize, m: usize) -> f64 {
     2.0 * (1..=n).map(|i| i as f64 / (m + i) as f64).product::<f64>()
 }
@@ -260,7 +262,8 @@ mod tests {
         assert_eq!(verdicts_for(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
         assert_eq!(verdicts_for(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
         assert_eq!(verdicts_for(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
-        // Two repeats are too few: they lie entirely above or below five others by chance in about 1 of 10 cases.
+        // Two repeats are too few: they lie entirely above or below five others by chance in about
+        // 1 of 10 cases.
         assert_eq!(verdicts_for(&[1.0, 2.0]), []);
     }
 

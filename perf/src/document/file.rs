@@ -32,8 +32,8 @@ impl Document {
     ///
     /// # Errors
     ///
-    /// [`Error::File`] if the file cannot be read, [`Error::Schema`] for another format version, and
-    /// [`Error::Json`] if it is not a report.
+    /// [`Error::File`] if the file cannot be read, [`Error::Schema`] for another format version,
+    /// and [`Error::Json`] if it is not a report.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = fs::read_to_string(path).map_err(|source| file_error(path, source))?;
         let json_error = |source| Error::Json { path: path.to_owned(), source };

@@ -92,7 +92,8 @@ fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
     }
 }
 
-/// The names of all systems under test in a report, heddle first. Each has one colour throughout the page.
+/// The names of all systems under test in a report, heddle first. Each has one colour throughout
+/// the page.
 struct SystemNames<'a>(Vec<&'a str>);
 
 impl<'a> SystemNames<'a> {

@@ -30,7 +30,8 @@ pub use pair::Pair;
 /// The format version of a [`Document`]. It is raised when readers have to change.
 pub const SCHEMA: &str = "heddle-perf/1";
 
-/// A measurement is marked as disturbed (unreliable) if its thread got less than this fraction of its core's time.
+/// A measurement is marked as disturbed (unreliable) if its thread got less than this fraction of
+/// its core's time.
 pub const MIN_CPU_SHARE: f64 = 0.98;
 
 /// The axis name of a latency distribution, on which [`Point::value`] is a percentile such as 99.9.
@@ -191,8 +192,8 @@ pub struct Note {
 }
 
 impl Document {
-    /// Creates an empty report of a run that starts now on this machine. `command` is the program's arguments.
-    /// The caller sets [`Self::seconds`] at the end.
+    /// Creates an empty report of a run that starts now on this machine. `command` is the program's
+    /// arguments. The caller sets [`Self::seconds`] at the end.
     pub fn new<T: Into<String>>(command: impl IntoIterator<Item = T>) -> Self {
         Self {
             schema: SCHEMA.to_owned(),
@@ -279,7 +280,8 @@ impl Figure {
         }
     }
 
-    /// Records the scheduling conditions of the measurement, and marks it as disturbed if its thread's CPU share was too low.
+    /// Records the scheduling conditions of the measurement, and marks it as disturbed if its
+    /// thread's CPU share was too low.
     #[must_use]
     pub fn under(self, conditions: Conditions) -> Self {
         let disturbed = self.disturbed.or_else(|| conditions.disturbance());

@@ -45,7 +45,8 @@ impl fmt::Display for Origin {
 }
 
 impl Conditions {
-    /// Merges the scheduling conditions of two measurements: takes the lower CPU share and the longer stall.
+    /// Merges the scheduling conditions of two measurements: takes the lower CPU share and the
+    /// longer stall.
     pub(crate) fn worse_of(left: Option<Self>, right: Option<Self>) -> Option<Self> {
         let Some((left, right)) = left.zip(right) else { return left.or(right) };
         Some(Self {
@@ -59,7 +60,8 @@ impl Conditions {
         self.share >= MIN_CPU_SHARE
     }
 
-    /// A message that states the thread's CPU share, if that was too low for a reliable measurement.
+    /// A message that states the thread's CPU share, if that was too low for a reliable
+    /// measurement.
     pub fn disturbance(self) -> Option<String> {
         (!self.undisturbed()).then(|| disturbance_text(self.share))
     }

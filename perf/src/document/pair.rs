@@ -16,8 +16,8 @@ pub struct Pair<'a> {
 }
 
 impl Document {
-    /// Pairs each of heddle's figures in a table with each baseline's. A figure without a counterpart stands
-    /// alone.
+    /// Pairs each of heddle's figures in a table with each baseline's. A figure without a
+    /// counterpart stands alone.
     pub fn pairs(&self, table: &str) -> Vec<Pair<'_>> {
         let (heddle_figures, baselines): (Vec<_>, Vec<_>) =
             self.figures_of(table).partition(|figure| figure.key.subject == HEDDLE);
@@ -37,8 +37,8 @@ impl Document {
 }
 
 impl<'a> Pair<'a> {
-    /// The ratio of heddle to the baseline, per repeat. `None` if a figure is missing or disturbed, or if the
-    /// repeats were not interleaved.
+    /// The ratio of heddle to the baseline, per repeat. `None` if a figure is missing or disturbed,
+    /// or if the repeats were not interleaved.
     pub fn ratio(self) -> Option<Spread> {
         Spread::of(self.ratios()?)
     }
@@ -169,7 +169,8 @@ impl fmt::Display for Key {
 }
 
 impl Key {
-    /// The workload's name, followed by the figure's position on the horizontal axis if it is a point of a curve.
+    /// The workload's name, followed by the figure's position on the horizontal axis if it is a
+    /// point of a curve.
     pub(super) fn workload_label(&self) -> String {
         match &self.at {
             None => self.workload.clone(),

@@ -33,7 +33,8 @@ const PLOT_BOTTOM: f64 = 180.0;
 const LABEL_WIDTH: f64 = 30.0;
 
 impl<'a> Line<'a> {
-    /// Builds a curve from the undisturbed figures. Zero is omitted, because the axis is logarithmic.
+    /// Builds a curve from the undisturbed figures. Zero is omitted, because the axis is
+    /// logarithmic.
     pub(super) fn of(subject: &'a str, css_class: String, figures: &[&Figure]) -> Self {
         let point_of = |figure: &&Figure| {
             let position = figure.key.at.as_ref()?.value;
@@ -96,7 +97,8 @@ impl Plot<'_> {
         }
     }
 
-    /// Maps an x value to the axis's logarithmic scale. Percentiles are scaled by their tail, so that 90, 99 and 99.9 are evenly spaced.
+    /// Maps an x value to the axis's logarithmic scale. Percentiles are scaled by their tail, so
+    /// that 90, 99 and 99.9 are evenly spaced.
     fn axis_coordinate(&self, position: f64) -> f64 {
         const MAX_PERCENTILE: f64 = 99.9999;
         if self.axis_name == PERCENTILE {
@@ -128,8 +130,8 @@ impl Scale {
     }
 }
 
-/// Round tick values that enclose `low` and `high`: 1, 2, 5, 10, or only powers of ten if those would be too
-/// many.
+/// Round tick values that enclose `low` and `high`: 1, 2, 5, 10, or only powers of ten if those
+/// would be too many.
 pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
     let ticks_with = |steps: &'static [f64]| {
         let lowest_decade = 10f64.powf(low.log10().floor());

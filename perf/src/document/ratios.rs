@@ -1,7 +1,7 @@
 //! A stand-alone SVG chart of heddle's ratios to its baselines, with their confidence intervals.
 //!
-//! Each table is a grid of panels with a common logarithmic axis. A workload named `PANEL: ROW` is drawn in that
-//! panel and row. Any other is a row in the panel of its baseline.
+//! Each table is a grid of panels with a common logarithmic axis. A workload named `PANEL: ROW` is
+//! drawn in that panel and row. Any other is a row in the panel of its baseline.
 
 use maud::{Markup, PreEscaped, html};
 
@@ -11,7 +11,8 @@ use super::text::is_shown;
 use super::{Better, Document, Pair};
 use crate::spread::{Spread, median_interval};
 
-/// The chart's CSS. It sets a background, because the embedding page's colour theme may differ from the system's.
+/// The chart's CSS. It sets a background, because the embedding page's colour theme may differ from
+/// the system's.
 const CHART_CSS: &str = include_str!("ratios.css");
 
 const LEGEND: &str = "heddle's speed over the baseline's: median and 95 % confidence interval \
@@ -81,7 +82,8 @@ impl Document {
 }
 
 impl RatioPoint {
-    /// Builds the point for heddle's ratio to a baseline; `None` unless the ratio is positive, as the logarithmic axis requires.
+    /// Builds the point for heddle's ratio to a baseline; `None` unless the ratio is positive, as
+    /// the logarithmic axis requires.
     fn from_pair(pair: Pair<'_>) -> Option<Self> {
         let (heddle, baseline, mut ratios) = (pair.heddle?, pair.peer?, pair.ratios()?);
         if heddle.better? == Better::Lower {
@@ -166,8 +168,8 @@ impl Grid<'_> {
     }
 }
 
-/// Removes duplicate names. Each new name is inserted after its predecessor in the input, so a row missing from the first panel stays in
-/// order.
+/// Removes duplicate names. Each new name is inserted after its predecessor in the input, so a row
+/// missing from the first panel stays in order.
 fn merge_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let (mut merged, mut next) = (Vec::new(), 0);
     for name in names {

@@ -27,7 +27,8 @@ impl fmt::Display for Document {
     }
 }
 
-/// The terminal shows only the median and p99 of a latency distribution. The HTML page has the whole curve.
+/// The terminal shows only the median and p99 of a latency distribution. The HTML page has the
+/// whole curve.
 pub(super) fn is_shown(pair: &Pair<'_>) -> bool {
     let axis_point = pair.heddle.or(pair.peer).and_then(|figure| figure.key.at.as_ref());
     axis_point.is_none_or(|at| at.axis != PERCENTILE || SHOWN_PERCENTILES.contains(&at.value))

@@ -1,4 +1,5 @@
-//! Connects the packet generator to its ports: opens the devices or the in-memory pipeline, runs traffic, and releases the devices.
+//! Connects the packet generator to its ports: opens the devices or the in-memory pipeline, runs
+//! traffic, and releases the devices.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::pipeline;
 
 /// The frames of a backlog, which fit a ring of 1,024.
 const BACKLOG: u64 = 960;
-/// The arrivals between which a backlog is timed. They are whole batches apart, and the first batch warms the caches.
+/// The arrivals between which a backlog is timed. They are whole batches apart, and the first batch
+/// warms the caches.
 const TIMED_FRAMES: [u64; 2] = [384, 896];
 /// If more frames arrive at once, the tester has not kept up with the switch.
 const MAX_LAG: u64 = 64;
@@ -73,12 +75,14 @@ impl Bench {
         Run { missed: self.missed_frames() - missed_before, ..run }
     }
 
-    /// Counts all arriving frames without verifying them, for a switch that encapsulates or encrypts.
+    /// Counts all arriving frames without verifying them, for a switch that encapsulates or
+    /// encrypts.
     pub(crate) fn count_only(&mut self) {
         self.tester.count_only();
     }
 
-    /// Counts frames as lost that arrive later than `delay` after a run. Otherwise a long queue would raise the rate of a short run.
+    /// Counts frames as lost that arrive later than `delay` after a run. Otherwise a long queue
+    /// would raise the rate of a short run.
     pub(crate) fn set_max_delay(&mut self, delay: Option<Duration>) {
         self.tester.max_delay = delay;
     }
@@ -90,7 +94,8 @@ impl Bench {
         self.tester.drain_timeout = timeout;
     }
 
-    /// The nanoseconds per frame in which the resumed switch forwards its backlog; `None` if the frames were not seen arriving.
+    /// The nanoseconds per frame in which the resumed switch forwards its backlog; `None` if the
+    /// frames were not seen arriving.
     pub(crate) fn time_backlog(&mut self) -> Option<f64> {
         let (first_count, start) = self.tester.wait_for(TIMED_FRAMES[0])?;
         let (last_count, end) = self.tester.wait_for(TIMED_FRAMES[1])?;

@@ -19,7 +19,8 @@ use super::tester::TesterIo;
 /// Receive buffers per queue, for the frames that arrive while the tester is sending.
 const RX_BUFFERS: u32 = 4096;
 
-/// Packet memory for both devices, their transmit rings and frames in flight. Jumbo frames use the large buffers.
+/// Packet memory for both devices, their transmit rings and frames in flight. Jumbo frames use the
+/// large buffers.
 const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
 
 /// The I/O backend for sending.
@@ -27,8 +28,8 @@ const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as u
 pub enum SendBackend {
     /// AF_XDP, which sends each frame separately.
     AfXdp,
-    /// A packet socket, which sends UDP bursts as GSO packets. That takes less than half of the sender's CPU
-    /// time.
+    /// A packet socket, which sends UDP bursts as GSO packets. That takes less than half of the
+    /// sender's CPU time.
     PacketSocket,
 }
 
@@ -59,7 +60,8 @@ pub enum DeviceError {
     Claim(#[from] ClaimError),
 }
 
-/// How long to retry binding an AF_XDP socket while the device queue is still bound to a closed one.
+/// How long to retry binding an AF_XDP socket while the device queue is still bound to a closed
+/// one.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Holds the receiving device and the UMEM while the tester runs.
@@ -69,8 +71,8 @@ pub struct OpenDevices {
     _umem: Umem,
 }
 
-/// Opens the sending device, and optionally a receiving device, all of whose traffic is redirected to the
-/// tester. They may be the same device.
+/// Opens the sending device, and optionally a receiving device, all of whose traffic is redirected
+/// to the tester. They may be the same device.
 pub fn open(
     pins: &Pins,
     (sender, backend): (DeviceRef<'_>, SendBackend),
@@ -88,7 +90,8 @@ pub fn open(
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         receiver_claim = Some((Netns::open(netns.path())?, claim));
     }
-    // If the same device sends and receives, reuse the receiving socket, because a queue can have only one AF_XDP socket.
+    // If the same device sends and receives, reuse the receiving socket, because a queue can have
+    // only one AF_XDP socket.
     let is_also_sender = |receiver: DeviceRef<'_>| {
         let is_same_netns = receiver.netns.identity()? == sender.netns.identity()?;
         Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
@@ -100,8 +103,8 @@ pub fn open(
     Ok((OpenDevices { rx_claim: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
 }
 
-/// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's queue asynchronously (`xp_put_pool`), so the
-/// previous run's socket may still be bound.
+/// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's
+/// queue asynchronously (`xp_put_pool`), so the previous run's socket may still be bound.
 fn retry_while_busy<T>(open: impl Fn() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
     let started = Instant::now();
     loop {
@@ -116,7 +119,8 @@ fn retry_while_busy<T>(open: impl Fn() -> Result<T, DeviceError>) -> Result<T, D
     }
 }
 
-/// Opens the sending port without an XDP program, so the kernel still gets what the device receives.
+/// Opens the sending port without an XDP program, so the kernel still gets what the device
+/// receives.
 fn open_sender(
     umem: &Umem,
     name: &str,
@@ -134,8 +138,8 @@ fn open_sender(
 }
 
 impl OpenDevices {
-    /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
-    /// them.
+    /// Frames that arrived but were dropped because the tester fell behind. The system under test
+    /// did not lose them.
     pub fn missed(&self) -> u64 {
         self.rx_claim.as_ref().map_or(0, |(_, claim)| claim.lost())
     }

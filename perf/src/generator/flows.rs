@@ -61,8 +61,8 @@ pub struct Flows {
     pub count: u32,
     /// The order in which flows send.
     pub order: Order,
-    /// Packets per TCP connection, including SYN and FIN. The flow then opens a new connection from another
-    /// port. `None` for one endless established connection.
+    /// Packets per TCP connection, including SYN and FIN. The flow then opens a new connection from
+    /// another port. `None` for one endless established connection.
     pub connection: Option<u32>,
 }
 
@@ -78,8 +78,8 @@ pub(super) struct FlowAddresses {
 }
 
 impl Flows {
-    /// The addresses and source port of `flow` for its connection number `connection`. Flows from one source host get distinct ports, until
-    /// the ports run out.
+    /// The addresses and source port of `flow` for its connection number `connection`. Flows from
+    /// one source host get distinct ports, until the ports run out.
     #[inline(always)]
     pub(super) fn addresses_of(&self, flow: u32, connection: u32) -> FlowAddresses {
         let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
@@ -105,8 +105,8 @@ pub(super) struct Samples {
 const MIN_SAMPLES: usize = 1 << 16;
 
 impl Samples {
-    /// Precomputes the order in which `count` flows send. Each flow occurs about eight times per cycle, or less often above two million
-    /// flows.
+    /// Precomputes the order in which `count` flows send. Each flow occurs about eight times per
+    /// cycle, or less often above two million flows.
     pub(super) fn for_flows(count: u32, order: Order, random: &mut Random) -> Self {
         let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
         let values = match order {

@@ -29,8 +29,8 @@ pub enum Transport {
     Echo,
 }
 
-/// Outer VXLAN headers (RFC 7348), as a remote VTEP writes them. The source port is derived from the flow. The
-/// UDP checksum is set only over IPv6.
+/// Outer VXLAN headers (RFC 7348), as a remote VTEP writes them. The source port is derived from
+/// the flow. The UDP checksum is set only over IPv6.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Tunnel {
     /// The VXLAN network identifier.
@@ -117,7 +117,8 @@ impl Template {
         }
     }
 
-    /// Writes the source port and the pseudo-header sum, as a partial checksum for the kernel to complete.
+    /// Writes the source port and the pseudo-header sum, as a partial checksum for the kernel to
+    /// complete.
     #[inline(always)]
     pub(super) fn write_partial_checksum(&self, frame: &mut [u8], source_port: u16) {
         let sum = Sum::of(address_bytes(&frame[self.l3..self.l4]))

@@ -26,7 +26,8 @@ use crate::pipeline::workload::{Network, SEGMENT};
 #[doc(hidden)]
 pub use crate::released::generator::memory::*;
 
-/// The depth of each in-memory port's receive and transmit queue, in frames. It equals that of an AF_XDP port.
+/// The depth of each in-memory port's receive and transmit queue, in frames. It equals that of an
+/// AF_XDP port.
 const QUEUE_DEPTH: usize = 1024;
 
 /// Packet memory for the rings of both ports, and as much again for frames in processing.
@@ -46,8 +47,8 @@ pub struct MemoryWorker {
 /// The name of the worker's thread.
 pub const THREAD: &str = "worker-0";
 
-/// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The MAC addresses
-/// in `destinations` are behind the second port. The first port accepts any source.
+/// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The
+/// MAC addresses in `destinations` are behind the second port. The first port accepts any source.
 pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
     let publication = Arc::new(Publication::new(Arc::new(forwarding_tables(destinations)), 1));
     let mut pools = Arena::create(POOL_GEOMETRY)?;

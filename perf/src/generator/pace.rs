@@ -45,7 +45,8 @@ impl Pacer {
         Self { start: Instant::now(), interval_cycles, burst: burst.max(1), scheduled_frames: 0 }
     }
 
-    /// If the next `count` frames are due at `now`, advances the schedule past them and returns their scheduled send time.
+    /// If the next `count` frames are due at `now`, advances the schedule past them and returns
+    /// their scheduled send time.
     #[inline(always)]
     pub(super) fn next_due(&mut self, now: Instant, count: u64) -> Option<Instant> {
         let Some(interval) = self.interval_cycles else {

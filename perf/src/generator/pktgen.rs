@@ -38,8 +38,8 @@ pub struct Sent {
     pub errors: u64,
 }
 
-/// Sends a stream on a device of the calling thread's namespace, from the kernel thread of `core`. pktgen's
-/// frames have no stamp, so a sink can only count them.
+/// Sends a stream on a device of the calling thread's namespace, from the kernel thread of `core`.
+/// pktgen's frames have no stamp, so a sink can only count them.
 pub fn run(
     root: &Path,
     (device, core): (&str, usize),
@@ -150,7 +150,8 @@ mod tests {
         spec
     }
 
-    /// Ordinary files replace pktgen's `/proc` interface here, so only the commands and their order are tested.
+    /// Ordinary files replace pktgen's `/proc` interface here, so only the commands and their order
+    /// are tested.
     #[test]
     fn stream_is_translated_to_pktgen_commands() {
         let root = tempfile::tempdir().unwrap();

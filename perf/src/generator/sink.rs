@@ -33,7 +33,8 @@ pub struct Arrivals {
 /// Verifies received frames, in constant memory.
 #[derive(Debug)]
 pub struct Sink {
-    /// The run identifier that frames must have in their trailer. `None` if frames have no trailer and are only counted.
+    /// The run identifier that frames must have in their trailer. `None` if frames have no trailer
+    /// and are only counted.
     run_id: Option<u16>,
     windows: Vec<ReplayWindow>,
     arrivals: Arrivals,
@@ -45,7 +46,8 @@ pub struct Sink {
 struct ReplayWindow {
     /// One more than the highest sequence number received.
     next_sequence: u32,
-    /// Which of the last 64 sequence numbers have been received. Bit 0 stands for `next_sequence - 1`.
+    /// Which of the last 64 sequence numbers have been received. Bit 0 stands for
+    /// `next_sequence - 1`.
     bitmap: u64,
 }
 
@@ -107,8 +109,8 @@ impl Sink {
         self.arrivals
     }
 
-    /// Latency in cycles, from each frame's scheduled send time to its reception. Using the scheduled time
-    /// avoids coordinated omission when the generator falls behind.
+    /// Latency in cycles, from each frame's scheduled send time to its reception. Using the
+    /// scheduled time avoids coordinated omission when the generator falls behind.
     pub fn latencies(&self) -> &Histogram<u64> {
         &self.latencies
     }
@@ -128,8 +130,8 @@ impl Arrivals {
     }
 }
 
-/// Whether the outermost transport checksum is valid. Non-IP frames, fragments and partial checksums count as
-/// valid.
+/// Whether the outermost transport checksum is valid. Non-IP frames, fragments and partial
+/// checksums count as valid.
 #[inline(always)]
 fn has_valid_checksum(packet: &Packet) -> bool {
     let frame = packet.data();

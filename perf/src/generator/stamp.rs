@@ -19,8 +19,8 @@ pub const STAMP_LEN: usize = size_of::<Stamp>();
 pub struct Stamp {
     /// The run that the frame belongs to. It separates the stream from other traffic on the link.
     pub run: U16,
-    /// A filler that makes the Internet checksum of the payload, including this trailer, valid (RFC 1071). A datagram's checksum then depends
-    /// only on its headers.
+    /// A filler that makes the Internet checksum of the payload, including this trailer, valid (RFC
+    /// 1071). A datagram's checksum then depends only on its headers.
     pub check: U16,
     /// The length of the payload in bytes, including this trailer.
     pub payload: U16,
@@ -36,7 +36,8 @@ pub struct Stamp {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Instant(pub u64);
 
-/// [`Stamp::time`] counts TSC cycles shifted right by this many bits. One unit is about 12 ns, so the field wraps after a minute.
+/// [`Stamp::time`] counts TSC cycles shifted right by this many bits. One unit is about 12 ns, so
+/// the field wraps after a minute.
 const TIME_SHIFT: u32 = 5;
 
 impl Instant {
@@ -52,8 +53,9 @@ impl Instant {
         U32::new(self.stamp_ticks())
     }
 
-    /// The TSC cycles elapsed since the send time `stamp`, with a resolution of 32 cycles; valid for up to 50 seconds. Returns zero if
-    /// `stamp` is slightly in the future, which clock skew between cores can cause.
+    /// The TSC cycles elapsed since the send time `stamp`, with a resolution of 32 cycles; valid
+    /// for up to 50 seconds. Returns zero if `stamp` is slightly in the future, which clock skew
+    /// between cores can cause.
     #[inline(always)]
     pub fn since(self, stamp: U32) -> u64 {
         let ticks = self.stamp_ticks().wrapping_sub(stamp.get());

@@ -38,7 +38,8 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
-    /// A stream of `flows` untagged UDP flows to the discard port, in round-robin order, with frames of `size` bytes.
+    /// A stream of `flows` untagged UDP flows to the discard port, in round-robin order, with
+    /// frames of `size` bytes.
     pub(crate) fn udp(
         sources: AddressRange,
         destinations: AddressRange,
@@ -97,7 +98,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Creates a stream at its first frame. `run` distinguishes its frames from those of other streams.
+    /// Creates a stream at its first frame. `run` distinguishes its frames from those of other
+    /// streams.
     pub fn new(spec: StreamSpec, run: u16) -> Result<Self, StreamSpecError> {
         let Flows { sources, destinations, count, order, .. } = spec.flows;
         if count == 0 || sources.count == 0 || destinations.count == 0 {
@@ -179,8 +181,8 @@ impl Stream {
         if is_plain { u32::try_from(max_segments).unwrap_or(0).min(MAX_GSO_SEGMENTS) } else { 0 }
     }
 
-    /// Writes the next `count` frames of one flow as a GSO packet. Returns its length, and the segmentation and
-    /// checksum request for the kernel. `count` is at most [`Stream::train`].
+    /// Writes the next `count` frames of one flow as a GSO packet. Returns its length, and the
+    /// segmentation and checksum request for the kernel. `count` is at most [`Stream::train`].
     #[inline]
     pub fn write_train(&mut self, buffer: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
         let (size, flow) = (self.sizes.next(), self.order.next());
@@ -226,8 +228,8 @@ impl Stream {
         &self.templates[size as usize]
     }
 
-    /// Splits a flow's sequence number into the index of its TCP connection and the packet's index within that connection. A flow with one
-    /// endless connection skips the SYN.
+    /// Splits a flow's sequence number into the index of its TCP connection and the packet's index
+    /// within that connection. A flow with one endless connection skips the SYN.
     #[inline(always)]
     fn connection_index(&self, sequence: u32) -> (u32, u32) {
         match self.spec.flows.connection {

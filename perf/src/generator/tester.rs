@@ -30,7 +30,8 @@ const INGRESS_PORT: PortId = PortId(0);
 /// for devices that buffer that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// How often the sink is read while a switch is timed. Each read takes the ring's cache lines from the switch's core.
+/// How often the sink is read while a switch is timed. Each read takes the ring's cache lines from
+/// the switch's core.
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
 
 /// The source of the frames to send.
@@ -71,8 +72,8 @@ pub struct Run {
     pub sent: u64,
     /// The time from the first sent frame to the last, in seconds.
     pub seconds: f64,
-    /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
-    /// them.
+    /// Frames that arrived but were dropped because the tester fell behind. The system under test
+    /// did not lose them.
     pub missed: u64,
     /// The counters of received frames.
     pub arrivals: Arrivals,
@@ -106,7 +107,8 @@ pub struct Tester {
 }
 
 impl Source {
-    /// Builds the next packet, if it is due and a buffer is free: a single frame, or a GSO packet of `count` frames.
+    /// Builds the next packet, if it is due and a buffer is free: a single frame, or a GSO packet
+    /// of `count` frames.
     #[inline(always)]
     fn next_packet(
         &mut self,
@@ -194,7 +196,8 @@ impl Run {
 }
 
 impl Tester {
-    /// Creates a tester that sends from `source` on the first port, and verifies what arrives on any port.
+    /// Creates a tester that sends from `source` on the first port, and verifies what arrives on
+    /// any port.
     pub fn new(TesterIo { pool, ports }: TesterIo, source: Source) -> Self {
         let sink = match &source {
             Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
@@ -215,7 +218,8 @@ impl Tester {
         }
     }
 
-    /// Sends and receives traffic as `plan` specifies. Frames that earlier runs left in the receive queues are discarded first.
+    /// Sends and receives traffic as `plan` specifies. Frames that earlier runs left in the receive
+    /// queues are discarded first.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         while self.receive() > 0 {}
         self.sink.reset();
@@ -240,8 +244,9 @@ impl Tester {
             sent += self.send(batch_len);
             self.receive();
         }
-        // If this thread is descheduled at the end, the last frames are sent late, as after any other stall. A
-        // backlog of more than a batch means that the load was not offered, and counts as lost.
+        // If this thread is descheduled at the end, the last frames are sent late, as after any
+        // other stall. A backlog of more than a batch means that the load was not offered, and
+        // counts as lost.
         let overdue_frames = plan.frame_count().saturating_sub(intended);
         if overdue_frames <= BATCH_SIZE as u64 && !cancel.is_cancelled() {
             let batch_len = self.build_batch(&mut pacer, last, overdue_frames);
@@ -254,7 +259,8 @@ impl Tester {
         self.drain(sent);
         let arrivals = timely_arrivals.unwrap_or(self.sink.arrivals());
         let latencies = self.sink.latencies().clone();
-        // A replayed capture can end before the planned number of frames; the remainder does not count as scheduled.
+        // A replayed capture can end before the planned number of frames; the remainder does not
+        // count as scheduled.
         let intended =
             if self.source.is_exhausted() { intended } else { intended.max(plan.frame_count()) };
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
@@ -334,8 +340,8 @@ impl Tester {
         self.sink = Sink::of_strangers();
     }
 
-    /// Receives until `count` frames have arrived since the last run began, and none is waiting. Returns their number and the time;
-    /// `None` if they do not arrive.
+    /// Receives until `count` frames have arrived since the last run began, and none is waiting.
+    /// Returns their number and the time; `None` if they do not arrive.
     pub(super) fn wait_for(&mut self, count: u64) -> Option<(u64, Instant)> {
         let deadline = Instant::now().0 + to_cycles(4 * self.drain_timeout);
         loop {

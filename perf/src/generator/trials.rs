@@ -11,7 +11,8 @@ use crate::document::Conditions;
 use crate::machine::Worker;
 use crate::search::{Device, Trial};
 
-/// Runs the trials of a throughput search on a packet generator, and records their scheduling conditions.
+/// Runs the trials of a throughput search on a packet generator, and records their scheduling
+/// conditions.
 pub struct Trials<'a> {
     /// The packet generator and sink.
     pub bench: &'a mut Bench,
@@ -28,15 +29,16 @@ pub struct Trials<'a> {
 /// Retries of a trial whose loss may be due to scheduling noise.
 const MAX_RETRIES: usize = 3;
 
-/// The number of frames that may pile up during a generator stall before a loss is attributed to that stall: half of a heddle queue.
+/// The number of frames that may pile up during a generator stall before a loss is attributed to
+/// that stall: half of a heddle queue.
 const MAX_BACKLOG_FRAMES: f64 = 512.0;
 
 /// The upper bound of the search for the longest loss-free burst, in frames.
 const MAX_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
-    /// Sends for `time` at `rate` frames per second, or at the maximum rate. The result has the lower of the
-    /// tester's and the worker's CPU share.
+    /// Sends for `time` at `rate` frames per second, or at the maximum rate. The result has the
+    /// lower of the tester's and the worker's CPU share.
     pub fn run(&mut self, rate: Option<f64>, time: Duration) -> Run {
         self.run_plan(&Plan { rate, burst: self.burst, amount: Amount::Time(time) })
     }
@@ -45,8 +47,8 @@ impl Trials<'_> {
         let runqueue_time = || self.worker.as_ref().map_or(Duration::ZERO, Worker::waited);
         let (started, before) = (Instant::now(), runqueue_time());
         let mut run = self.bench.run(plan, self.cancel);
-        // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames waits briefly
-        // at every wake-up.
+        // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames
+        // waits briefly at every wake-up.
         let wait_share = (runqueue_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
         run.conditions.share = run.conditions.share.min(1.0 - wait_share);
         run
@@ -99,7 +101,8 @@ mod tests {
         Bench::in_memory(0, Source::Stream(Box::new(Stream::new(spec, 67).unwrap()))).unwrap()
     }
 
-    /// The run's duration expires before its first frame is built, which simulates a descheduled generator thread.
+    /// The run's duration expires before its first frame is built, which simulates a descheduled
+    /// generator thread.
     #[test]
     fn overdue_frames_are_sent_after_the_deadline_only_if_they_fit_one_batch() {
         let mut bench = bench();

@@ -47,8 +47,8 @@ impl<'a> Member<'a> {
     }
 }
 
-/// Attaches containers to a new bridge by veths, and waits until the links are up. Returns the bridge's
-/// namespace, which is removed with the lab.
+/// Attaches containers to a new bridge by veths, and waits until the links are up. Returns the
+/// bridge's namespace, which is removed with the lab.
 pub fn connect(lab: &Lab, name: &str, mtu: u32, members: &[Member<'_>]) -> Result<Container> {
     let host = lab.container(name)?;
     set_netfilter(&host, false)?;
@@ -97,7 +97,8 @@ pub(super) fn attach(lab: &Lab, host: &Container, mtu: u32, members: &[Member<'_
     Ok(())
 }
 
-/// Partitions the LAN: moves the ports of these containers to a second bridge, and all other ports to the first.
+/// Partitions the LAN: moves the ports of these containers to a second bridge, and all other ports
+/// to the first.
 pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(PARTITION_BRIDGE)?.is_none() {
         netlink.add_bridge(PARTITION_BRIDGE)?;
@@ -117,8 +118,8 @@ fn port_name(number: usize) -> String {
     format!("port{number}")
 }
 
-/// The index of a device. For a missing device it is zero, so that the next netlink request fails with the
-/// kernel's error.
+/// The index of a device. For a missing device it is zero, so that the next netlink request fails
+/// with the kernel's error.
 pub(crate) fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, netlink::Error> {
     Ok(netlink.link(name)?.map_or(0, |link| link.index))
 }
@@ -151,7 +152,8 @@ mod tests {
             ];
             let members = Member::list(&containers, "eth0", &addresses);
             connect(&lab, "bridge", 1500, &members).unwrap();
-            // The kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
+            // The kernel activates IPv6 addresses asynchronously, and retries a lost solicitation
+            // only after 1 s.
             let server_ipv6 = addresses[1][1].addr();
             containers[0].time_to_reply(server_ipv6, TIMEOUT, lab.cancel()).unwrap();
             Self { cancel: lab.cancel().clone(), containers, lab }

@@ -25,7 +25,8 @@ const UNALIGNED_BYTES: u64 = 67;
 /// The factor by which transfers are shortened in quick mode.
 const QUICK_MODE_DIVISOR: u32 = 4;
 const PING_COUNT: u16 = 5;
-/// How long requests must succeed without a failure before a change counts as settled. It exceeds the HTTP clients' timeout.
+/// How long requests must succeed without a failure before a change counts as settled. It exceeds
+/// the HTTP clients' timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 
 /// The report rows of a scenario's completed checks, and the progress spinner.
@@ -69,7 +70,8 @@ impl Checks {
         self.progress.set_message(check.to_owned());
     }
 
-    /// Adds rows to the report. Fails if a heddle daemon has exited, because all further checks would fail too.
+    /// Adds rows to the report. Fails if a heddle daemon has exited, because all further checks
+    /// would fail too.
     pub(super) fn record<'a>(
         &mut self,
         rows: impl IntoIterator<Item = Row>,
@@ -106,7 +108,8 @@ impl Checks {
         }
     }
 
-    /// Checks that TCP delivers every byte intact in both directions. The usual failure is a wrong checksum.
+    /// Checks that TCP delivers every byte intact in both directions. The usual failure is a wrong
+    /// checksum.
     pub(super) fn check_tcp_data(
         &self,
         check: String,
@@ -128,7 +131,8 @@ impl Checks {
         }
     }
 
-    /// Compares heddle's throughput with the baseline's, for one and for eight TCP streams. `sides` has heddle's client and server first.
+    /// Compares heddle's throughput with the baseline's, for one and for eight TCP streams. `sides`
+    /// has heddle's client and server first.
     pub(super) fn compare_tcp(
         &self,
         label: &str,
@@ -162,8 +166,8 @@ impl Checks {
         })
     }
 
-    /// Polls `count` until it has not increased for [`STABLE_PERIOD`], or until `timeout` after `started`. Returns the time from `started`
-    /// to its last increase.
+    /// Polls `count` until it has not increased for [`STABLE_PERIOD`], or until `timeout` after
+    /// `started`. Returns the time from `started` to its last increase.
     pub(super) fn wait_until_stable(
         &self,
         started: Instant,
@@ -183,7 +187,8 @@ impl Checks {
         Ok(last_event - started)
     }
 
-    /// Measures heddle (the first element of `sides`) and the baseline alternately, so that a disturbance affects both.
+    /// Measures heddle (the first element of `sides`) and the baseline alternately, so that a
+    /// disturbance affects both.
     pub(super) fn compare<Side>(
         &self,
         check: &str,
@@ -254,7 +259,8 @@ impl Series {
     }
 }
 
-/// Converts an error into a failed row of the report. A cancellation is returned as an error instead.
+/// Converts an error into a failed row of the report. A cancellation is returned as an error
+/// instead.
 pub(super) fn failed_row(check: String, error: impl Into<Error>) -> Result<Row> {
     match error.into() {
         Error::Cancelled => Err(Error::Cancelled),

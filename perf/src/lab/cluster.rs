@@ -1,4 +1,5 @@
-//! A heddle cluster in the lab. Each daemon starts with only an underlay configured, and is then set up by CLI commands.
+//! A heddle cluster in the lab. Each daemon starts with only an underlay configured, and is then
+//! set up by CLI commands.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,8 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Initialises the cluster on host 0, which has `address`. The others join `batch` at a time; the first `managers` hosts are managers.
+    /// Initialises the cluster on host 0, which has `address`. The others join `batch` at a time;
+    /// the first `managers` hosts are managers.
     pub(crate) fn form(&self, address: IpAddr, managers: usize, batch: usize) -> Result<()> {
         self.run(0, "cluster init")?;
         let hosts = Vec::from_iter(0..self.hosts.len());
@@ -76,7 +78,8 @@ impl<'a> Cluster<'a> {
         Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count())
     }
 
-    /// Runs a heddle command that prints a JSON object, and returns the first IP address in its field `key`.
+    /// Runs a heddle command that prints a JSON object, and returns the first IP address in its
+    /// field `key`.
     pub(crate) fn query_address(&self, host: usize, arguments: &str, key: &str) -> Result<IpAddr> {
         let text = self.run(host, arguments)?;
         let object: Value = serde_json::from_str(&text).unwrap_or_default();

@@ -55,7 +55,8 @@ pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
     cpu_seconds / (bytes as f64 * 8e-9)
 }
 
-/// Waits for `window`, and returns the percentage of a core that each process has used in that time.
+/// Waits for `window`, and returns the percentage of a core that each process has used in that
+/// time.
 pub(crate) fn percent_of_core(pids: &[u32], window: Duration, cancel: &Cancel) -> Result<Vec<f64>> {
     let read_times = || pids.iter().copied().map(threads_cpu_time).collect::<Result<Vec<_>, _>>();
     let (started, before) = (Instant::now(), read_times()?);
@@ -67,7 +68,8 @@ pub(crate) fn percent_of_core(pids: &[u32], window: Duration, cancel: &Cancel) -
     Ok(cpu_times.map(|time| time.div_duration_f64(elapsed) * 100.0).collect())
 }
 
-/// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock ticks.
+/// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock
+/// ticks.
 fn threads_cpu_time(pid: u32) -> Result<Duration> {
     let path = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&path).map_err(|e| Error::file_io("list", Path::new(&path), e))?;

@@ -40,8 +40,8 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Sends `signal` repeatedly until the program exits or a timeout passes. Once is not enough: wrk exits only if its main thread gets
-    /// it.
+    /// Sends `signal` repeatedly until the program exits or a timeout passes. Once is not enough:
+    /// wrk exits only if its main thread gets it.
     pub(crate) fn stop(&mut self, signal: Signal) {
         let started = Instant::now();
         while self.check_running().is_ok() && started.elapsed() < START_TIMEOUT {
@@ -61,7 +61,8 @@ impl Daemon {
         Err(Error::Command { command: self.program.clone(), said: message })
     }
 
-    /// Waits until the program has created the file `path`. If it exits first, the error contains the last line of its output.
+    /// Waits until the program has created the file `path`. If it exits first, the error contains
+    /// the last line of its output.
     pub(crate) fn wait_for_file(&mut self, path: &Path) -> Result<()> {
         let started = Instant::now();
         while !path.exists() {

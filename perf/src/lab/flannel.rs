@@ -1,5 +1,6 @@
-//! The kernel's pod network, as flannel sets it up: on each of two nodes a Linux bridge with a subnet of its own, and
-//! routes through a VXLAN device. It is the baseline of the benchmark and the expected value of the tests.
+//! The kernel's pod network, as flannel sets it up: on each of two nodes a Linux bridge with a
+//! subnet of its own, and routes through a VXLAN device. It is the baseline of the benchmark and
+//! the expected value of the tests.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,8 @@ use super::underlay::Underlay;
 /// The IPv4 and IPv6 CIDR ranges from which all pods get their addresses.
 pub const POD_RANGE: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 
-/// The shell commands that set up the pod network on the node with index `node`, whose underlay address is on `device`.
+/// The shell commands that set up the pod network on the node with index `node`, whose underlay
+/// address is on `device`.
 pub fn commands(node: usize, device: &str) -> String {
     let (peer, [range, range6]) = (Underlay::default().address(1 - node), POD_RANGE);
     let (own, other) = (node + 1, 2 - node);
@@ -26,7 +28,8 @@ pub fn commands(node: usize, device: &str) -> String {
     )
 }
 
-/// The configuration of the CNI `bridge` plugin on a node. `families` is 1 for IPv4 only, and 2 for dual stack.
+/// The configuration of the CNI `bridge` plugin on a node. `families` is 1 for IPv4 only, and 2 for
+/// dual stack.
 pub fn bridge_cni_config(node: usize, families: usize) -> Value {
     let subnets = [format!("10.244.{}.0/24", node + 1), format!("fd00:10:244:{}::/64", node + 1)];
     let ranges = subnets.map(|subnet| json!([{ "subnet": subnet }]));

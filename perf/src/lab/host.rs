@@ -1,9 +1,9 @@
 //! Creates containers as network namespaces, and removes everything a lab created when it is
 //! dropped.
 //!
-//! Names have the form `hdl-PID-START_SECONDS-NUMBER-NAME`, with the pid and start time of the owning
-//! process. A new lab can therefore remove the leftovers of a killed one without touching a running
-//! one.
+//! Names have the form `hdl-PID-START_SECONDS-NUMBER-NAME`, with the pid and start time of the
+//! owning process. A new lab can therefore remove the leftovers of a killed one without touching a
+//! running one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,8 +27,8 @@ use crate::cancel::Cancel;
 
 const LAB_PREFIX: &str = "hdl";
 
-/// The owner of a lab's resources. Dropping it removes its namespaces and files, and kills the processes that
-/// it recorded.
+/// The owner of a lab's resources. Dropping it removes its namespaces and files, and kills the
+/// processes that it recorded.
 #[derive(Debug)]
 pub struct Lab {
     prefix: String,
@@ -149,7 +149,8 @@ impl Container {
         &self.netns_name
     }
 
-    /// The name of the private network namespace (`host.netns`) for a heddle daemon that runs in this container.
+    /// The name of the private network namespace (`host.netns`) for a heddle daemon that runs in
+    /// this container.
     pub fn own_netns(&self) -> String {
         format!("{}-own", self.netns_name)
     }
@@ -184,7 +185,8 @@ impl Container {
         Ok(self.netlink(|netlink| netlink.link(device))?.unwrap_or_default())
     }
 
-    /// Creates a veth pair between `device` in this container and [`DEVICE`] in `peer`, and sets `device` up.
+    /// Creates a veth pair between `device` in this container and [`DEVICE`] in `peer`, and sets
+    /// `device` up.
     pub(crate) fn add_veth(&self, device: &str, peer: &Self) -> Result<()> {
         self.netlink(|netlink| netlink.add_veth(device, DEVICE, 1, Some(peer.netns())))?;
         self.with_device(device, Netlink::set_up)
@@ -194,7 +196,8 @@ impl Container {
         self.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
     }
 
-    /// Runs `program` in the container once for each argument list in `lines`. Lists are separated by "; ", and arguments by spaces.
+    /// Runs `program` in the container once for each argument list in `lines`. Lists are separated
+    /// by "; ", and arguments by spaces.
     pub(crate) fn run(&self, program: &str, lines: &str) -> Result<()> {
         let run_line = |line: &str| process::run(Command::new(program).args(line.split(' ')));
         self.netns.run(|| lines.split("; ").try_for_each(run_line))?
@@ -293,7 +296,8 @@ fn read_pid_file(directory: &Path, file: &str) -> Option<Identity> {
     Some(Identity { pid, start: fs::read_to_string(directory.join(file)).ok()?.parse().ok()? })
 }
 
-/// Returns the lab prefix of a namespace or file name, if the process that created that lab has exited.
+/// Returns the lab prefix of a namespace or file name, if the process that created that lab has
+/// exited.
 fn dead_lab_prefix(name: &str) -> Option<&str> {
     let prefix = name.match_indices('-').nth(3).map_or(name, |(end, _)| &name[..end]);
     let [LAB_PREFIX, pid, start, number] = Vec::from_iter(prefix.split('-'))[..] else {
@@ -341,7 +345,8 @@ mod tests {
         let orphan_identity = Identity::of(orphan.id()).unwrap();
         let pid_file = directory.join(format!("{}.pid", orphan.id()));
         fs::write(pid_file, orphan_identity.start.to_string()).unwrap();
-        // Kill the owning process only now, so that clean-ups by concurrent tests cannot have removed its resources earlier.
+        // Kill the owning process only now, so that clean-ups by concurrent tests cannot have
+        // removed its resources earlier.
         child.kill().unwrap();
         child.wait().unwrap();
 

@@ -16,7 +16,8 @@ pub(crate) struct Lan {
 }
 
 impl Lan {
-    /// Creates a LAN of `count` hosts. Neighbour entries are permanent, because the kernel's limit on dynamic ones spans all namespaces.
+    /// Creates a LAN of `count` hosts. Neighbour entries are permanent, because the kernel's limit
+    /// on dynamic ones spans all namespaces.
     pub(crate) fn build(lab: &Lab, count: usize) -> Result<Self> {
         let hosts = (0..count).map(|host| lab.container(&host_name(host)));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;

@@ -1,4 +1,5 @@
-//! A host on which heddle and Docker run with their default paths, so that commands work as users type them.
+//! A host on which heddle and Docker run with their default paths, so that commands work as users
+//! type them.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -12,9 +13,10 @@ use super::{Error, Result, process};
 /// The time allowed for a command, and for a daemon to start or stop.
 pub const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The shell script that mounts the simulated host's directories and acts as its init process. Closing its standard input kills all of the
-/// host's processes. Arguments: the host name, heddle's binary, the directory that serves as the host's disk, and the
-/// directories that must stay visible.
+/// The shell script that mounts the simulated host's directories and acts as its init process.
+/// Closing its standard input kills all of the host's processes. Arguments: the host name, heddle's
+/// binary, the directory that serves as the host's disk, and the directories that must stay
+/// visible.
 const BOOT: &str = r#"
     set -e
     echo "$1" > /proc/sys/kernel/hostname
@@ -56,8 +58,8 @@ const BOOT: &str = r#"
     exit
 "#;
 
-/// Creates the image `web`, which serves HTTP on ports 80 and 81 and replies with its host name and the
-/// client's address.
+/// Creates the image `web`, which serves HTTP on ports 80 and 81 and replies with its host name and
+/// the client's address.
 const IMAGE_SCRIPT: &str = r#"
     set -e
     mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image
@@ -69,8 +71,8 @@ const IMAGE_SCRIPT: &str = r#"
     tar -c . | docker import --change 'CMD ["/serve"]' - web
 "#;
 
-/// A network namespace with its own mount, UTS and PID namespaces. Dropping it kills all processes, like a
-/// power failure.
+/// A network namespace with its own mount, UTS and PID namespaces. Dropping it kills all processes,
+/// like a power failure.
 #[derive(Debug)]
 pub struct Machine {
     init: Child,
@@ -78,8 +80,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in `disk`.
-    /// Programs other than `heddle` are found in `search_path`.
+    /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in
+    /// `disk`. Programs other than `heddle` are found in `search_path`.
     ///
     /// # Errors
     /// [`Error::File`], [`Error::Netns`]; [`Error::Shown`] if a mount fails.
@@ -92,8 +94,9 @@ impl Machine {
         Self::boot_sharing(container, disk, heddle, search_path, &[])
     }
 
-    /// Like [`Machine::boot`]. The directories in `shared` stay visible, like those in `search_path`, even
-    /// below a directory that the machine replaces, such as `/tmp`. Directories that do not exist are ignored.
+    /// Like [`Machine::boot`]. The directories in `shared` stay visible, like those in
+    /// `search_path`, even below a directory that the machine replaces, such as `/tmp`. Directories
+    /// that do not exist are ignored.
     ///
     /// # Errors
     /// Those of [`Machine::boot`].
@@ -143,7 +146,8 @@ impl Machine {
         process::stdout_of(&mut self.command(line))
     }
 
-    /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
+    /// Starts a program in the background, with the log `/var/log/NAME` and the file
+    /// `/run/NAME.pid`.
     pub fn spawn(&self, name: &str, program: &str) -> Result<()> {
         let script = format!("echo $$ > /run/{name}.pid; exec {program}");
         self.run(&format!("setsid --fork sh -c '{script}' < /dev/null >> /var/log/{name} 2>&1"))
@@ -152,7 +156,8 @@ impl Machine {
 
     /// Starts Docker Engine with its default firewall, and does not wait.
     pub fn spawn_docker(&self) -> Result<()> {
-        // Name the advertised interface: by default a swarm prefers physical NICs to virtual devices, but `eth0` is a veth here.
+        // Name the advertised interface: by default a swarm prefers physical NICs to virtual
+        // devices, but `eth0` is a veth here.
         self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0")
     }
 

@@ -162,7 +162,8 @@ impl Cancel {
         Ok(true)
     }
 
-    /// As [`Self::wait_until`], and returns the elapsed time. The timeout is an error that names `event`.
+    /// As [`Self::wait_until`], and returns the elapsed time. The timeout is an error that names
+    /// `event`.
     pub(crate) fn poll(
         &self,
         event: &str,
@@ -251,18 +252,18 @@ pub struct Options {
     pub keep: bool,
 }
 
-/// Builds the scenario, runs its checks, passes the report to `show`, and removes everything. Progress is shown
-/// on standard error, if that is a terminal.
+/// Builds the scenario, runs its checks, passes the report to `show`, and removes everything.
+/// Progress is shown on standard error, if that is a terminal.
 ///
 /// # Errors
-/// If the lab could not be built, heddle exited, or `cancel` was set before the report was complete. The lab is
-/// removed in every case.
+/// If the lab could not be built, heddle exited, or `cancel` was set before the report was
+/// complete. The lab is removed in every case.
 pub fn run(options: &Options, cancel: &Cancel, show: impl FnMut(&Report)) -> Result<Report> {
     run_with(options, false, cancel, show)
 }
 
-/// As [`run`]. With `is_quick` it makes all checks, but measures only once and briefly, so the figures are
-/// unreliable.
+/// As [`run`]. With `is_quick` it makes all checks, but measures only once and briefly, so the
+/// figures are unreliable.
 pub fn run_with(
     options: &Options,
     is_quick: bool,

@@ -96,7 +96,8 @@ pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
     lab.directory().join(format!("{}.sock", host.name()))
 }
 
-/// The `[host]` table of a host's configuration. Workers are pinned to `cores`; if that is empty, heddle chooses.
+/// The `[host]` table of a host's configuration. Workers are pinned to `cores`; if that is empty,
+/// heddle chooses.
 pub(crate) fn host_toml(lab: &Lab, host: &Container, cores: &[usize]) -> String {
     let (name, directory, netns) = (host.name(), lab.directory().display(), host.own_netns());
     let api = api(lab, host).display().to_string();

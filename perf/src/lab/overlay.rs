@@ -68,7 +68,8 @@ struct TopologyHost {
 }
 
 impl Topology {
-    /// Builds the topology, starts `heddle` on its hosts, and waits until every container's device is running.
+    /// Builds the topology, starts `heddle` on its hosts, and waits until every container's device
+    /// is running.
     pub fn start(lab: &Lab, heddle: &Path, plan: Plan) -> Result<Self> {
         let hosts = 0..plan.hosts.len();
         let nodes = hosts.map(|number| TopologyHost::new(lab, &plan, number));
@@ -110,8 +111,9 @@ impl Topology {
         self.replan(self.plan.clone())
     }
 
-    /// Waits until the hosts with containers have keys and SAs for each other. The reload that enables encryption is asynchronous: traffic before it
-    /// is sent in clear, and traffic between it and the key exchange is dropped.
+    /// Waits until the hosts with containers have keys and SAs for each other. The reload that
+    /// enables encryption is asynchronous: traffic before it is sent in clear, and traffic between
+    /// it and the key exchange is dropped.
     fn wait_for_keys(&self, lab: &Lab, heddle: &Path) -> Result<()> {
         let used_hosts = BTreeSet::from_iter(&self.plan.places);
         let peer_count = used_hosts.len().saturating_sub(1);
@@ -194,7 +196,8 @@ impl Topology {
         Ok(())
     }
 
-    /// Replaces the topology's description for daemons that start later. Running daemons are not reloaded.
+    /// Replaces the topology's description for daemons that start later. Running daemons are not
+    /// reloaded.
     pub fn set_plan(&mut self, plan: Plan) {
         self.plan = plan;
     }
@@ -204,8 +207,8 @@ impl Topology {
         self.nodes[host].switch.take()
     }
 
-    /// Applies a new plan by rewriting and reloading every heddle's configuration. The plan must have the same
-    /// hosts and no more containers, but containers may move.
+    /// Applies a new plan by rewriting and reloading every heddle's configuration. The plan must
+    /// have the same hosts and no more containers, but containers may move.
     pub fn replan(&mut self, plan: Plan) -> Result<()> {
         self.plan = plan;
         for host in 0..self.nodes.len() {
@@ -225,11 +228,13 @@ impl Topology {
     pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<()> {
         let old_container = &self.containers[member];
         let name = old_container.name().to_owned();
-        // Set the device down: the old namespace exists as long as heddle holds its device, and would still answer packets.
+        // Set the device down: the old namespace exists as long as heddle holds its device, and
+        // would still answer packets.
         old_container.with_device(DEVICE, |netlink, index| netlink.set_down(index))?;
         Netns::remove(old_container.netns_name())?;
-        // Give the new namespace a different name, because all lab hosts see the same namespaces. Otherwise the previous host could create
-        // its device there before it reloads, and the new host would have to wait.
+        // Give the new namespace a different name, because all lab hosts see the same namespaces.
+        // Otherwise the previous host could create its device there before it reloads, and the new
+        // host would have to wait.
         let netns = format!("{name}-on-{}", self.plan.host_name(host));
         self.containers[member] = lab.container_in_netns(&name, &netns)?;
         let mut plan = self.plan.clone();
@@ -242,7 +247,8 @@ impl Topology {
         (self.containers, self.nodes.into_iter().filter_map(|node| node.switch).collect())
     }
 
-    /// Converts the topology into its containers and heddle processes, which keep running until the lab ends.
+    /// Converts the topology into its containers and heddle processes, which keep running until the
+    /// lab ends.
     pub fn standing(mut self) -> RunningScenario {
         let switches = self.nodes.iter_mut().filter_map(|node| node.switch.take()).collect();
         let hosts = self.nodes.iter().map(|node| &node.host);

@@ -22,11 +22,13 @@ pub struct Ovs {
 }
 
 impl Ovs {
-    /// Starts Open vSwitch in a container's namespace, with a directory named after the container. `columns`
-    /// are set in the table `Open_vSwitch` first, such as `other_config:pmd-cpu-mask=0x2`.
+    /// Starts Open vSwitch in a container's namespace, with a directory named after the container.
+    /// `columns` are set in the table `Open_vSwitch` first, such as
+    /// `other_config:pmd-cpu-mask=0x2`.
     ///
     /// # Errors
-    /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`], [`Error::NotReady`].
+    /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`],
+    /// [`Error::NotReady`].
     pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
@@ -52,13 +54,14 @@ impl Ovs {
         self.daemons.last().map_or(0, Daemon::pid)
     }
 
-    /// Adds a device to the bridge as a port. `columns` are settings of the OVSDB table `Port`, such as `tag=10`.
+    /// Adds a device to the bridge as a port. `columns` are settings of the OVSDB table `Port`,
+    /// such as `tag=10`.
     pub fn plug(&self, device: &str, columns: &[&str]) -> Result<()> {
         self.vsctl(&[&["add-port", "br0", device], columns].concat())
     }
 
-    /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns. `container` is
-    /// the switch's namespace.
+    /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns.
+    /// `container` is the switch's namespace.
     pub fn station(
         &self,
         lab: &Lab,
@@ -71,7 +74,8 @@ impl Ovs {
         Ok(endpoint)
     }
 
-    /// Attaches the existing container `endpoint` to the bridge by a veth named `port`. `container` is the switch's namespace.
+    /// Attaches the existing container `endpoint` to the bridge by a veth named `port`. `container`
+    /// is the switch's namespace.
     pub fn connect(
         &self,
         container: &Container,
@@ -99,7 +103,8 @@ impl Ovs {
         super::process::run(&mut self.command(program, arguments))
     }
 
-    /// Builds the command for an Open vSwitch program that keeps all its files in the private directory.
+    /// Builds the command for an Open vSwitch program that keeps all its files in the private
+    /// directory.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         let variables = ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR"];

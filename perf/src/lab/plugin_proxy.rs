@@ -1,4 +1,5 @@
-//! A proxy between Docker Engine and its plugin. It times each call, and can kill the engine during one.
+//! A proxy between Docker Engine and its plugin. It times each call, and can kill the engine during
+//! one.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -71,8 +72,8 @@ impl PluginProxy {
         Ok(proxy)
     }
 
-    /// Schedules a SIGKILL of Docker Engine at `kill_point` of the plugin call after `calls_left` more calls. Read-only calls do not
-    /// count.
+    /// Schedules a SIGKILL of Docker Engine at `kill_point` of the plugin call after `calls_left`
+    /// more calls. Read-only calls do not count.
     pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, kill_point: KillPoint) {
         lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, kill_point });
     }

@@ -23,7 +23,8 @@ pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value>
 /// Sends a request to the API, and returns the HTTP status code and the body of the response.
 ///
 /// # Errors
-/// [`Error::File`] if the socket fails or is silent for 30 s, [`Error::Shown`] if the response is malformed.
+/// [`Error::File`] if the socket fails or is silent for 30 s, [`Error::Shown`] if the response is
+/// malformed.
 pub(crate) fn request(api: &Path, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\

@@ -23,7 +23,8 @@ const MTU: u32 = 1500;
 const WEB: Network = Network { name: "web", subnet_id: 1, kinds: [Kind::VethByPacketSockets; 2] };
 const DB: Network = Network { name: "db", subnet_id: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     let host = lab.container("host")?;
@@ -43,7 +44,8 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     ];
     for step in steps {
         let rows = step(&scenario);
-        // Check first whether heddle has exited, since that would be the root cause of any error in the step.
+        // Check first whether heddle has exited, since that would be the root cause of any error in
+        // the step.
         switch.check()?;
         scenario.checks.record(rows?, [&mut switch])?;
     }

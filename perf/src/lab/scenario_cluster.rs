@@ -21,7 +21,8 @@ const BASELINE: &str = "none";
 
 const HOST_COUNT: usize = 5;
 const MANAGER_COUNT: usize = 3;
-/// The hosts that are never killed. Their clients send requests from the service's creation to the end.
+/// The hosts that are never killed. Their clients send requests from the service's creation to the
+/// end.
 const SURVIVING_HOSTS: [usize; 3] = [1, 2, 3];
 /// The manager and the worker that the partition isolates.
 const ISOLATED_HOSTS: [usize; 2] = [2, 3];
@@ -36,7 +37,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building five hosts");
@@ -72,7 +74,8 @@ struct Scenario<'a> {
 }
 
 impl Scenario<'_> {
-    /// Polls until `condition` holds, and returns the elapsed milliseconds. Fails after [`STEP_TIMEOUT`].
+    /// Polls until `condition` holds, and returns the elapsed milliseconds. Fails after
+    /// [`STEP_TIMEOUT`].
     fn wait_ms(&self, event: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<u128> {
         Ok(self.lab.cancel().poll(event, POLL_INTERVAL, STEP_TIMEOUT, &mut condition)?.as_millis())
     }
@@ -119,7 +122,8 @@ impl Scenario<'_> {
         Ok(index)
     }
 
-    /// Pings from the container `from` to the container `to`, and returns the milliseconds until the first reply.
+    /// Pings from the container `from` to the container `to`, and returns the milliseconds until
+    /// the first reply.
     fn ms_to_reach(&self, from: usize, to: usize) -> Result<u128> {
         let (container, cancel) = (&self.containers[from], self.lab.cancel());
         Ok(container.time_to_reply(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
@@ -199,8 +203,8 @@ impl Scenario<'_> {
         })
     }
 
-    /// Applies a fault. Returns whether requests stopped failing in time, and a note with the number of
-    /// failures.
+    /// Applies a fault. Returns whether requests stopped failing in time, and a note with the
+    /// number of failures.
     fn measure_fault(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<()>,
@@ -219,8 +223,8 @@ impl Scenario<'_> {
         Ok((last_failure < RECOVERY_TIMEOUT, note))
     }
 
-    /// The numbers of sent and failed requests so far. Responses with an unexpected source address do not count as failed, because a
-    /// hairpinned request has the VIP as its source.
+    /// The numbers of sent and failed requests so far. Responses with an unexpected source address
+    /// do not count as failed, because a hairpinned request has the VIP as its source.
     fn request_counts(&self) -> [u64; 2] {
         let outcomes = self.live_clients.iter().map(Clients::outcome);
         outcomes
@@ -273,7 +277,8 @@ impl Scenario<'_> {
             scenario.wait_ms("the loss of the quorum", || {
                 Ok(2 * scenario.count_members(manager, is_dead_voter)? >= MANAGER_COUNT)
             })?;
-            // Check only the HTTP status: the error message varies, because it names the last manager that was tried.
+            // Check only the HTTP status: the error message varies, because it names the last
+            // manager that was tried.
             let (api, network) =
                 (scenario.cluster.api_socket(manager), r#"{"name": "third", "driver": "overlay"}"#);
             let (status, body) = query::request(&api, "POST", "/v1/networks", network)?;

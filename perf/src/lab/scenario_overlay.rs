@@ -29,14 +29,15 @@ const ECHO_HEADER_LEN: [u32; 2] = [20 + 8, 40 + 8];
 
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let (mut checks, mut running) = (Checks::new(lab), RunningScenario::new([], Vec::new()));
     let start_hosts = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {
         let name = format!("{}-{role}", family_name(family));
         checks.show_progress(&format!("building {name}"));
-        // Over a veth with offloads, the kernel leaves inner checksums unfinished without marking the packets.
-        // Mixed hosts therefore always get an underlay without offloads.
+        // Over a veth with offloads, the kernel leaves inner checksums unfinished without marking
+        // the packets. Mixed hosts therefore always get an underlay without offloads.
         let has_offloads = options.plain_underlay && hosts[0] == hosts[1];
         let underlay = Underlay { family, plain: has_offloads, ..Underlay::default() };
         let plan = Plan::pair(&format!("{name}-"), underlay, hosts);
@@ -83,8 +84,8 @@ impl OverlayScenario<'_> {
         let check = format!("{}: UDP round trip, p50", self.label);
         let sides = self.both_pairs(kernel, Family::V4);
         self.record([self.checks.compare_rtt(&check, REPEATS, ROUND_TRIP_TIME, sides)?])?;
-        // An IPv6 underlay adds only 20 bytes of headers and a mandatory checksum, so one inner family is
-        // enough.
+        // An IPv6 underlay adds only 20 bytes of headers and a mandatory checksum, so one inner
+        // family is enough.
         let family_count = if kernel.plan().underlay.family == Family::V4 { 2 } else { 1 };
         Family::BOTH.into_iter().take(family_count).try_for_each(|family| {
             let label = format!("{}: TCP {}", self.label, family_name(family));
@@ -95,7 +96,8 @@ impl OverlayScenario<'_> {
 
     /// Checks interoperation between a heddle host and a kernel VXLAN host.
     fn check_interop(&mut self) -> Result<()> {
-        // Wait for connectivity first: the kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
+        // Wait for connectivity first: the kernel activates IPv6 addresses asynchronously, and
+        // retries a lost solicitation only after 1 s.
         for family in Family::BOTH {
             let Pair { client, address, .. } = self.topology.pair(0, 1, family);
             ping::until_answered(client, address, FIRST_REPLY_TIMEOUT, &self.checks.cancel)?;

@@ -36,7 +36,8 @@ const BRIDGE_DEVICE: &str = "eth1";
 /// The network that provides the containers' addresses on the baseline Linux bridge.
 const BRIDGE_NETWORK: Network = Network { name: "bridge", subnet_id: 5, kinds: [Tap; 2] };
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario)> {
     let mut checks = Checks::new(lab);
     let small_packet_run = small_packets::compare(lab, heddle, &mut checks)?;
@@ -71,7 +72,8 @@ fn check_modes(ports: &Value, network: &Network, containers: &[Container; 2]) ->
     Row::plain(format!("{}: I/O mode", network.name), passed, query::describe_modes(&modes))
 }
 
-/// Checks the integrity of TCP in the network with this index, and compares its throughput with the bridge's.
+/// Checks the integrity of TCP in the network with this index, and compares its throughput with the
+/// bridge's.
 fn check_tcp(
     checks: &Checks,
     network: &Network,

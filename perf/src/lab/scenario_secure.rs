@@ -26,12 +26,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_INJECTED: usize = 67;
 
-/// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of ESP in UDP.
+/// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of
+/// ESP in UDP.
 const CHECKSUM_OFFSET: usize = 14 + 20 + 6;
 const VNI_OFFSET: usize = 14 + 20 + 8 + 4;
 const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building two hosts");
@@ -66,7 +68,8 @@ impl SecureScenario<'_> {
     fn check_keys(&mut self) -> Result<()> {
         let mut cipher = None;
         self.checks.cancel.wait_until(POLL_INTERVAL, STEP_TIMEOUT, &mut || {
-            // Require keys on both hosts, because one host may have its outbound SA before the other can reply.
+            // Require keys on both hosts, because one host may have its outbound SA before the
+            // other can reply.
             cipher = self.cipher_in_use(0)?.and(self.cipher_in_use(1)?);
             Ok(cipher.is_some())
         })?;
@@ -117,7 +120,8 @@ impl SecureScenario<'_> {
         let passed = visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0;
         self.record([Row::plain("underlay traffic is encrypted", passed, note)])?;
 
-        // Change the ESP sequence number, so that the frame passes the replay check and fails ICV verification.
+        // Change the ESP sequence number, so that the frame passes the replay check and fails ICV
+        // verification.
         let corrupt_sequence = |mut frame: Vec<u8>| {
             frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
             frame[SEQUENCE_OFFSET] ^= 1;
@@ -160,7 +164,8 @@ impl SecureScenario<'_> {
         Ok(frames)
     }
 
-    /// Injects frames towards the second host, and returns whether it drops all of them for `reason`, with a note.
+    /// Injects frames towards the second host, and returns whether it drops all of them for
+    /// `reason`, with a note.
     fn inject(
         &self,
         reason: &str,

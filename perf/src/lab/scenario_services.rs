@@ -33,7 +33,8 @@ const PUBLISHED_PORT: u16 = 8080;
 const CONCURRENT_CLIENTS: usize = 2;
 /// The minimum number of requests in a reachability check.
 const MIN_REQUESTS: u64 = 257;
-/// The time allowed for the [`MIN_REQUESTS`] requests of a reachability check. It is generous, because the rate is not checked.
+/// The time allowed for the [`MIN_REQUESTS`] requests of a reachability check. It is generous,
+/// because the rate is not checked.
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before each change, and between a backend's failure and marking it as down.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
@@ -42,7 +43,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const REPEATS: usize = 5;
 const RATE_TEST_TIME: Duration = Duration::from_millis(250);
 
-/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only a row of the report.
+/// Builds the scenario and runs its checks. It fails as [`super::run`] does; a failed check is only
+/// a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario)> {
     let checks = Checks::new(lab);
     checks.show_progress("building three hosts");
@@ -179,7 +181,8 @@ impl ServicesScenario {
         self.topology.replan(plan)
     }
 
-    /// Starts the clients that run during a change: one in the network, and external ones through two hosts.
+    /// Starts the clients that run during a change: one in the network, and external ones through
+    /// two hosts.
     fn start_load(&self) -> Result<[Clients; 3]> {
         Ok([
             self.internal_clients(0, vip(0))?,
@@ -188,7 +191,8 @@ impl ServicesScenario {
         ])
     }
 
-    /// Waits until no request has failed or reached `backend` for [`STABLE_PERIOD`]. Returns the time until the last such request.
+    /// Waits until no request has failed or reached `backend` for [`STABLE_PERIOD`]. Returns the
+    /// time until the last such request.
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration> {
         let name = self.topology.container(BACKENDS[backend]).name();
         let event_count = || {
@@ -198,7 +202,8 @@ impl ServicesScenario {
         self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, event_count(), event_count)
     }
 
-    /// Applies a change under load. The check passes if `backend` stops getting requests and at most `max_failed` requests fail.
+    /// Applies a change under load. The check passes if `backend` stops getting requests and at
+    /// most `max_failed` requests fail.
     fn check_change(
         &mut self,
         check: &str,
@@ -228,7 +233,8 @@ impl ServicesScenario {
         })?;
         self.check_change("the drained backend is reactivated", 1, 0, |services| {
             services.set_state(0, "active")?;
-            // Also drain another backend, because `change` waits until the given backend stops receiving requests.
+            // Also drain another backend, because `change` waits until the given backend stops
+            // receiving requests.
             services.set_state(1, "draining")
         })?;
         self.set_state(1, "active")

@@ -1,4 +1,5 @@
-//! The `server` layout of tests and benchmarks: many workers, a card with many queues, many containers, and large tables of other programs.
+//! The `server` layout of tests and benchmarks: many workers, a card with many queues, many
+//! containers, and large tables of other programs.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -25,7 +26,8 @@ pub const ROUTES: u32 = 400_000;
 /// Just below the default of `nf_conntrack_max`.
 pub const CONNTRACK_ENTRIES: u32 = 250_000;
 
-/// Adds routes for addresses in 100.64.0.0/10, as a routing daemon would: to the main table and to another one by turns.
+/// Adds routes for addresses in 100.64.0.0/10, as a routing daemon would: to the main table and to
+/// another one by turns.
 pub fn add_foreign_routes(host: &Container, count: u32) -> Result<()> {
     const LOOPBACK_INDEX: u32 = 1;
     let mut netlink = host.netns().run(netdev::netlink::Netlink::open)??;
@@ -37,7 +39,8 @@ pub fn add_foreign_routes(host: &Container, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Adds entries for UDP on the loopback device to the kernel's conntrack table. They last for an hour.
+/// Adds entries for UDP on the loopback device to the kernel's conntrack table. They last for an
+/// hour.
 pub fn add_foreign_connections(host: &Container, count: u32) -> Result<()> {
     const TIMEOUT_SYSCTL: &str = "netfilter/nf_conntrack_udp_timeout";
     // The kernel tracks connections only while a rule needs that.
@@ -66,11 +69,13 @@ pub struct QueueUse {
     pub segments: u64,
     /// Those that arrived out of order.
     pub reordered: u64,
-    /// The percentage of the bytes that left by the first quarter of the queues, whose numbers are also those of workers.
+    /// The percentage of the bytes that left by the first quarter of the queues, whose numbers are
+    /// also those of workers.
     pub first_quarter_percent: u64,
 }
 
-/// Sends streams over an overlay of two hosts: with eight workers, or with a bridge and the kernel's VXLAN.
+/// Sends streams over an overlay of two hosts: with eight workers, or with a bridge and the
+/// kernel's VXLAN.
 pub fn measure_queue_use(lab: &Lab, heddle: &Path, host: HostKind) -> Result<QueueUse> {
     let mut lab = Lab::new(lab.cancel().clone())?;
     lab.set_card_queues(QUEUES);

@@ -18,8 +18,8 @@ const SMALL_PACKET_TIME: Duration = Duration::from_millis(350);
 const FRAME_SIZE: u16 = 64;
 const BURST_FRAMES: u64 = 64;
 
-/// Compares heddle's packet rate with a bare forwarder's, from AF_XDP to AF_XDP on identically configured veths.
-/// Returns heddle and its containers, still running.
+/// Compares heddle's packet rate with a bare forwarder's, from AF_XDP to AF_XDP on identically
+/// configured veths. Returns heddle and its containers, still running.
 pub(super) fn compare(lab: &Lab, heddle: &Path, checks: &mut Checks) -> Result<RunningScenario> {
     const CHECK_NAME: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
     checks.show_progress(CHECK_NAME);
@@ -66,7 +66,8 @@ impl<'a> ForwarderUnderTest<'a> {
     }
 }
 
-/// Notes the offered load and any disturbance in a row, and fails the row if a run received nothing.
+/// Notes the offered load and any disturbance in a row, and fails the row if a run received
+/// nothing.
 fn annotate(row: Row, series: [&[Run]; 2]) -> Row {
     let [heddle_mpps, baseline_mpps] = series.map(|runs| {
         let rates = runs.iter().map(|run| run.sent as f64 / run.seconds / 1e6);

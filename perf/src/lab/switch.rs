@@ -34,9 +34,9 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Starts `heddle run` in a host's namespace with this TOML configuration, and waits for its readiness
-    /// notification (sd_notify(3)). The configuration, log and socket are in the lab's directory, named after
-    /// the host. The log of an earlier run is appended to.
+    /// Starts `heddle run` in a host's namespace with this TOML configuration, and waits for its
+    /// readiness notification (sd_notify(3)). The configuration, log and socket are in the lab's
+    /// directory, named after the host. The log of an earlier run is appended to.
     ///
     /// # Errors
     /// [`Error::File`] if it can't be started, [`Error::Ended`] or [`Error::NotReady`] with
@@ -52,7 +52,8 @@ impl Switch {
         let mut command = Command::new(heddle);
         command.arg("run").arg("--config").arg(&config).env("NOTIFY_SOCKET", &socket);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        // A separate process group keeps Ctrl-C's SIGINT from reaching heddle, so that the lab can shut it down cleanly.
+        // A separate process group keeps Ctrl-C's SIGINT from reaching heddle, so that the lab can
+        // shut it down cleanly.
         command.process_group(0);
         let child = process::spawn_in(host.netns(), &mut command)?;
         let mut switch = Self { child, upgraded_process: None, log };
@@ -66,11 +67,12 @@ impl Switch {
         self.upgraded_process.map_or_else(|| self.child.id(), |process| process.pid)
     }
 
-    /// Switches to the new process `pid` that `heddle upgrade` reported, after the old one has exited.
+    /// Switches to the new process `pid` that `heddle upgrade` reported, after the old one has
+    /// exited.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Ended`] if the new process has exited, [`Error::NotReady`] if the old one does
-    /// not exit.
+    /// [`Error::File`], [`Error::Ended`] if the new process has exited, [`Error::NotReady`] if the
+    /// old one does not exit.
     pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<()> {
         let process = Identity::of(pid).ok_or_else(|| self.exit_error(ExitStatus::default()))?;
         lab.record(process)?;
@@ -155,7 +157,8 @@ impl Switch {
         Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
     }
 
-    /// Kills heddle and waits for it to exit. Returns the original child's exit status, because that of an upgraded process cannot be read.
+    /// Kills heddle and waits for it to exit. Returns the original child's exit status, because
+    /// that of an upgraded process cannot be read.
     fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
         if self.upgraded_process.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);
@@ -166,8 +169,8 @@ impl Switch {
         self.child.wait()
     }
 
-    /// Signals heddle. Call this only after [`Switch::check`]: a process that exits after that is not yet
-    /// reaped, so its pid cannot be reused.
+    /// Signals heddle. Call this only after [`Switch::check`]: a process that exits after that is
+    /// not yet reaped, so its pid cannot be reused.
     fn signal(&self, signal: Signal) {
         process::send_signal(self.pid(), signal);
     }
@@ -176,7 +179,8 @@ impl Switch {
     fn wait_for_exit(&self, time: Duration) -> io::Result<bool> {
         let pid = self.pid().try_into().ok().and_then(Pid::from_raw);
         let fd = match pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty()) {
-            // An upgraded process is not a child of this one, so another process may have reaped it.
+            // An upgraded process is not a child of this one, so another process may have reaped
+            // it.
             Err(Errno::SRCH) => return Ok(true),
             opened => opened?,
         };
@@ -200,7 +204,8 @@ impl Drop for Switch {
     }
 }
 
-/// Binds the sd_notify(3) socket, with a read timeout so that the caller can check for cancellation.
+/// Binds the sd_notify(3) socket, with a read timeout so that the caller can check for
+/// cancellation.
 fn bind_notify(path: &Path) -> io::Result<UnixDatagram> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

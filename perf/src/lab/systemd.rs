@@ -1,4 +1,5 @@
-//! Runs heddle under a real systemd, with the packaged unit: `systemd-nspawn` boots this machine's `/usr` in a host's network namespace.
+//! Runs heddle under a real systemd, with the packaged unit: `systemd-nspawn` boots this machine's
+//! `/usr` in a host's network namespace.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +17,8 @@ use super::{Error, Result, process, write_file};
 const UNIT: &str = include_str!("../../../packaging/heddle.service");
 /// The binary's path in the container, whose `/usr` is read-only.
 const BINARY: &str = "/heddle";
-/// Mounts the BPF file system, which flow offload needs and which systemd leaves out in a container.
+/// Mounts the BPF file system, which flow offload needs and which systemd leaves out in a
+/// container.
 const INIT_SCRIPT: &str = "
     if [ ! -d /sys/fs/bpf ]; then
         mount -o remount,rw /sys
@@ -42,7 +44,8 @@ impl Systemd {
             .try_for_each(process::require_program)
     }
 
-    /// Boots systemd, which starts heddle with this configuration. heddle appends to the host's log in the lab's directory.
+    /// Boots systemd, which starts heddle with this configuration. heddle appends to the host's log
+    /// in the lab's directory.
     pub(crate) fn boot(
         lab: &Lab,
         host: &Container,
@@ -93,7 +96,8 @@ fn create_root(root: &Path) -> std::io::Result<()> {
     fs::copy("/etc/os-release", root.join("etc/os-release")).map(drop)
 }
 
-/// The container shares the network namespace in which the command starts, and only the unit restricts heddle.
+/// The container shares the network namespace in which the command starts, and only the unit
+/// restricts heddle.
 fn nspawn_command(lab: &Lab, root: &Path, heddle: &Path) -> Command {
     let mut command = Command::new("systemd-nspawn");
     command.env("SYSTEMD_SECCOMP", "0").env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network");

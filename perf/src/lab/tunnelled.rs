@@ -19,8 +19,8 @@ const NEIGHBOR_SOLICITATION: u8 = 135;
 pub struct Tunnelled<'a>(&'a [u8]);
 
 impl<'a> Tunnelled<'a> {
-    /// Returns the inner frame of a VXLAN packet to port 4789, which must have no IP options, extension headers
-    /// or VLAN tags.
+    /// Returns the inner frame of a VXLAN packet to port 4789, which must have no IP options,
+    /// extension headers or VLAN tags.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let packet = frame.get(ETHERNET_LEN..)?;
         let (protocol, header_len) = match <[u8; 2]>::try_from(frame.get(12..14)?).ok()? {

@@ -22,7 +22,8 @@ pub const DEVICE: &str = "underlay";
 const EDGE_DEVICE: &str = "near";
 const CORE_DEVICE: &str = "core";
 
-/// The segmentation and checksum offloads to disable. Scatter-gather stays on, since hardware has it too.
+/// The segmentation and checksum offloads to disable. Scatter-gather stays on, since hardware has
+/// it too.
 const TX_OFFLOADS: [&str; 11] = [
     "tx-checksum-ipv4",
     "tx-checksum-ip-generic",
@@ -73,7 +74,8 @@ impl Family {
     /// Both families, in the order of every address pair.
     pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
 
-    /// The VXLAN overhead in bytes: the inner Ethernet, VXLAN, UDP and outer IP headers (RFC 7348, 5).
+    /// The VXLAN overhead in bytes: the inner Ethernet, VXLAN, UDP and outer IP headers (RFC 7348,
+    /// 5).
     pub fn overhead(self) -> u32 {
         14 + 8 + 8 + if self == Self::V4 { 20 } else { 40 }
     }
@@ -123,8 +125,9 @@ impl Underlay {
         }
     }
 
-    /// Makes a veth resemble hardware without offloads, unless the underlay is plain: no segmentation or
-    /// checksum offload, GRO, and a qdisc. Without a qdisc, a busy veth drops packets without backpressure.
+    /// Makes a veth resemble hardware without offloads, unless the underlay is plain: no
+    /// segmentation or checksum offload, GRO, and a qdisc. Without a qdisc, a busy veth drops
+    /// packets without backpressure.
     fn emulate_basic_nic(&self, container: &Container, device: &str) -> Result<()> {
         if self.plain {
             return Ok(());
@@ -194,8 +197,8 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// Gives each host a device [`DEVICE`] with its address, and waits until all reach each other. `name` is
-    /// the prefix of the bridge's and routers' namespace names.
+    /// Gives each host a device [`DEVICE`] with its address, and waits until all reach each other.
+    /// `name` is the prefix of the bridge's and routers' namespace names.
     ///
     /// # Panics
     /// With more than [`MAX_ROUTED_HOSTS`] hosts behind routers.
@@ -220,7 +223,8 @@ impl Fabric {
         } else {
             Some(underlay.add_bridge(lab, name, hosts, DEVICE, host_address)?)
         };
-        // Check reachability, because a device with carrier does not prove that the bridges and routers forward.
+        // Check reachability, because a device with carrier does not prove that the bridges and
+        // routers forward.
         for (number, host) in hosts.iter().enumerate() {
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
                 host.time_to_reply(underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
@@ -229,9 +233,9 @@ impl Fabric {
         Ok(Self { routers, bridge })
     }
 
-    /// Sets the path MTU at one host's router. Larger packets from that host get an ICMP error. Packets to that
-    /// host are silently dropped if they are more than 4 bytes larger, unless the sender's router has the same
-    /// MTU.
+    /// Sets the path MTU at one host's router. Larger packets from that host get an ICMP error.
+    /// Packets to that host are silently dropped if they are more than 4 bytes larger, unless the
+    /// sender's router has the same MTU.
     ///
     /// # Panics
     /// If the underlay has no routers.

@@ -12,7 +12,8 @@ use super::{Error, write_file};
 pub(crate) const VPP: &str = "VPP";
 const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
 
-/// The number of free huge pages required to run VPP with huge pages, which heddle's packet memory also uses.
+/// The number of free huge pages required to run VPP with huge pages, which heddle's packet memory
+/// also uses.
 const MIN_HUGE_PAGES: u64 = 512;
 
 /// A running VPP, which is killed on drop.
@@ -59,7 +60,8 @@ impl Vpp {
         commands.lines().try_for_each(|command| self.vppctl(command).map(drop))
     }
 
-    /// Runs a `vppctl` command and returns its output. Errors are detected in the output, because `vppctl` exits with 0 even then.
+    /// Runs a `vppctl` command and returns its output. Errors are detected in the output, because
+    /// `vppctl` exits with 0 even then.
     pub(crate) fn vppctl(&self, command: &str) -> Result<String, Error> {
         let to_error =
             |message| Error::Command { command: format!("vppctl {command}"), said: message };

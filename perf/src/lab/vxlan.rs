@@ -11,7 +11,8 @@ use super::overlay::{Topology, VNI, WEB, member_number};
 /// The VXLAN device.
 pub const DEVICE: &str = "vxlan0";
 
-/// The AES-GCM key and salt for kernel ESP. They need not be secret, because the traffic stays on this machine.
+/// The AES-GCM key and salt for kernel ESP. They need not be secret, because the traffic stays on
+/// this machine.
 const ESP_KEY: &str = "0x000102030405060708090a0b0c0d0e0f10111213";
 
 /// The inner MTU of all systems under test. ESP in UDP over IPv4 takes 42 bytes more than VXLAN.
@@ -34,7 +35,8 @@ pub(super) fn set_up_host(lab: &Lab, topology: &Topology, host: usize) -> Result
         netlink.set_mtu(index, mtu)?;
         netlink.set_master(index, Some(bridge))?;
         for peer in plan.peers_of(host) {
-            // Also add an FDB entry without a MAC address, which makes the kernel replicate flooded frames to this peer.
+            // Also add an FDB entry without a MAC address, which makes the kernel replicate flooded
+            // frames to this peer.
             let macs = plan.members_of(peer).map(|member| Some(plan.mac(member)));
             for mac in [None].into_iter().chain(macs) {
                 netlink.add_remote_station(index, mac, plan.host_address(peer))?;

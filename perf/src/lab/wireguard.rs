@@ -1,6 +1,7 @@
 //! Baseline: two hosts joined by wireguard-go, configured through its control socket.
 //!
-//! Traffic runs in the hosts' own namespaces, so it crosses no veth or bridge on its way to the tunnel.
+//! Traffic runs in the hosts' own namespaces, so it crosses no veth or bridge on its way to the
+//! tunnel.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -60,7 +61,8 @@ impl Tunnel {
 
     fn start_daemon(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<()> {
         let (local, remote) = (usize::from(number), usize::from(1 - number));
-        // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
+        // The socket's directory is fixed and shared by all namespaces, so the name has to be
+        // unique.
         let device = format!("hdl{}-{number}", std::process::id());
         let socket = PathBuf::from(format!("/var/run/wireguard/{device}.sock"));
         let mut command = Command::new(WIREGUARD_GO);

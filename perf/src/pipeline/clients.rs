@@ -21,7 +21,8 @@ pub(crate) const BACKEND_PORT: u16 = 8080;
 /// The ports of the services that have no clients.
 pub(super) const IDLE_SERVICE_PORTS: [u16; 3] = [80, 5432, 6379];
 
-/// The number of connections per client IP address. Their source ports differ in the bits that the conntrack table hashes.
+/// The number of connections per client IP address. Their source ports differ in the bits that the
+/// conntrack table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
 /// The client address and source port of the connection with this index.
@@ -47,7 +48,8 @@ pub(super) fn vip_services() -> Arc<Services> {
     Arc::new(Services::new([(listener, Arc::new(service))], []))
 }
 
-/// Creates a conntrack table sized for 1.5 times `count` connections, and inserts the first `established` of them.
+/// Creates a conntrack table sized for 1.5 times `count` connections, and inserts the first
+/// `established` of them.
 pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
     let line_count = conntrack::lines_for(capacity);

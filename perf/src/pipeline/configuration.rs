@@ -1,5 +1,6 @@
-//! Generates the configuration file of a workload: a realistic network with both IP versions, idle services
-//! whose backends are the workload's own endpoints, a published port, and an ACL on another endpoint.
+//! Generates the configuration file of a workload: a realistic network with both IP versions, idle
+//! services whose backends are the workload's own endpoints, a published port, and an ACL on
+//! another endpoint.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +10,8 @@ use super::clients::{BACKEND_PORT, IDLE_SERVICE_PORTS, VIP};
 use super::overlay::{self, LOCAL_VTEP, TUNNEL, VNI};
 use super::workload::{Frames, GATEWAY, Network, TRUNK_VIDS, Variant, Workload, ipv4, ipv6, mac};
 
-/// The index of the first endpoint that only fills the configuration and has no traffic. Its address is still inside the network's subnets.
+/// The index of the first endpoint that only fills the configuration and has no traffic. Its
+/// address is still inside the network's subnets.
 const FIRST_IDLE_HOST: u32 = 1 << 23;
 
 /// Generates the text of a workload's configuration file.
@@ -29,7 +31,8 @@ pub(super) fn config_toml(workload: &Workload) -> String {
     .concat()
 }
 
-/// The index of the endpoint at one of a workload's ports; `None` for a trunk, the underlay or a peer.
+/// The index of the endpoint at one of a workload's ports; `None` for a trunk, the underlay or a
+/// peer.
 pub(super) fn endpoint_at(network: Network, port: PortId) -> Option<u32> {
     match network {
         Network::Learned(_) => Some(FIRST_IDLE_HOST + u32::from(port.0)),
@@ -63,7 +66,8 @@ fn endpoints_toml(network: Network) -> String {
     (0..network.ports()).filter_map(toml_for).collect()
 }
 
-/// The TOML table of the second trunk of [`Network::Trunks`], or of the service that receives the traffic of [`Network::Clients`].
+/// The TOML table of the second trunk of [`Network::Trunks`], or of the service that receives the
+/// traffic of [`Network::Clients`].
 fn trunk_or_service(network: Network) -> String {
     let ((vip, port), backend, vid) = (VIP, ipv4(1), TRUNK_VIDS[0]);
     match network {
@@ -79,7 +83,8 @@ fn trunk_or_service(network: Network) -> String {
     }
 }
 
-/// The TOML for an idle endpoint with an ACL. Broadcast workloads omit it and the host port, because both would receive flooded copies.
+/// The TOML for an idle endpoint with an ACL. Broadcast workloads omit it and the host port,
+/// because both would receive flooded copies.
 fn idle_acl_endpoint(frames: Frames) -> String {
     if frames == Frames::Broadcast {
         return "[outside]\nmasquerade = false\n".to_owned();

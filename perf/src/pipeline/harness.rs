@@ -30,7 +30,8 @@ use super::topology::Topology;
 use super::traffic::Traffic;
 use super::workload::{Frames, Network, SEEDS, Variant, Workload, empty_fdb};
 
-/// The number of buffers that frames cycle through, so that none is reused while it is still cached.
+/// The number of buffers that frames cycle through, so that none is reused while it is still
+/// cached.
 pub const SLOTS: usize = 16_384;
 
 /// Buffers that stay in the pool, for copies and segments.
@@ -267,7 +268,8 @@ pub(crate) fn start_worker(
     Ok(pipelines::worker::start(slot, switch, pool, Rings::default(), policy, Instant::now())?)
 }
 
-/// The function that the benchmark measures, both in cycles and in instructions. Callgrind selects it by this name.
+/// The function that the benchmark measures, both in cycles and in instructions. Callgrind selects
+/// it by this name.
 #[inline(never)]
 fn heddle_measured_batch(
     engine: &mut Engine<Switch>,

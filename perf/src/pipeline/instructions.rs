@@ -1,9 +1,9 @@
 //! Instructions (counted by callgrind) and allocations per packet. Both are deterministic, so they
 //! show small regressions in CI, where cycle counts are too noisy.
 //!
-//! The binary runs itself under callgrind, once for all workloads, because valgrind takes seconds to start. It
-//! builds each workload's tables with instrumentation off, and counts only the function that the cycle
-//! measurement also times.
+//! The binary runs itself under callgrind, once for all workloads, because valgrind takes seconds
+//! to start. It builds each workload's tables with instrumentation off, and counts only the
+//! function that the cycle measurement also times.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,14 +21,15 @@ use super::workload::{Frames, Network, Variant, Workload};
 /// The options of instruction counting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Instructions {
-    /// The path of the file with the baseline instruction counts, which is committed to the repository.
+    /// The path of the file with the baseline instruction counts, which is committed to the
+    /// repository.
     pub baseline: PathBuf,
     /// Whether to overwrite the baseline file with the new counts.
     pub bless: bool,
 }
 
-/// The arguments with which this binary re-executes itself under callgrind, followed by the comma-separated workload names. The child must
-/// then call [`under_callgrind`].
+/// The arguments with which this binary re-executes itself under callgrind, followed by the
+/// comma-separated workload names. The child must then call [`under_callgrind`].
 pub const ARGUMENTS: [&str; 3] = ["perf", "pipeline", "--under-callgrind"];
 
 /// The relative increase over the committed count above which a result is a regression.
@@ -135,8 +136,8 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
     (count as f64 / packet_count(workload) as f64 * 10.0).round() / 10.0
 }
 
-/// The entry point of the child process under callgrind: processes a fixed number of packets for each workload in the comma-separated
-/// `names`, and makes callgrind dump its counts after each.
+/// The entry point of the child process under callgrind: processes a fixed number of packets for
+/// each workload in the comma-separated `names`, and makes callgrind dump its counts after each.
 pub fn under_callgrind(names: &str) -> Result<(), Error> {
     for name in names.split(',') {
         let workload = Workload::named(name)?;
@@ -153,13 +154,15 @@ pub fn under_callgrind(names: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sends monitor commands to callgrind. Does nothing unless this process was started under callgrind by the instruction benchmark.
+/// Sends monitor commands to callgrind. Does nothing unless this process was started under
+/// callgrind by the instruction benchmark.
 fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
     if env::var_os(MONITOR_VARIABLE).is_none() {
         return Ok(());
     }
     let mut vgdb = Command::new("vgdb");
-    // Disable ptrace, which a child may not use on its parent. valgrind then reads commands only while this process is running.
+    // Disable ptrace, which a child may not use on its parent. valgrind then reads commands only
+    // while this process is running.
     vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0"]).stderr(Stdio::null());
     vgdb.args(commands.iter().flat_map(|command| ["-c", command]));
     let result = vgdb.spawn().and_then(|mut child| {
@@ -172,7 +175,8 @@ fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
     result.map_err(|source| Error::System { call: "vgdb", source })
 }
 
-/// Processes the workload's packets, and returns the number of allocations in the measured function.
+/// Processes the workload's packets, and returns the number of allocations in the measured
+/// function.
 fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     let mut allocations = 0;
     for _ in 0..packet_count(workload) / BATCH_SIZE {
@@ -185,7 +189,8 @@ fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     allocations
 }
 
-/// Counts the memory allocations in a second pass over the workload, after a first pass has grown all buffers to their final size.
+/// Counts the memory allocations in a second pass over the workload, after a first pass has grown
+/// all buffers to their final size.
 fn count_allocations(workload: &'static Workload) -> Result<u64, Error> {
     if !alloc::is_counting() {
         return Err(Error::NotCounting);
@@ -196,7 +201,8 @@ fn count_allocations(workload: &'static Workload) -> Result<u64, Error> {
     Error::check_drops(workload.name, harness.totals().dropped).map(|()| allocations)
 }
 
-/// The environment variable that tells the child process that it runs under callgrind and may send monitor commands.
+/// The environment variable that tells the child process that it runs under callgrind and may send
+/// monitor commands.
 const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
 
 const BATCH_SIZE: usize = 256;
@@ -207,7 +213,8 @@ fn packet_count(workload: &Workload) -> usize {
     if workload.frames == Frames::Super { BATCH_SIZE } else { 8 * BATCH_SIZE }
 }
 
-/// Runs the workloads under callgrind, and returns the instructions of each in the measured function.
+/// Runs the workloads under callgrind, and returns the instructions of each in the measured
+/// function.
 fn run_callgrind(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
     let binary = env::current_exe().map_err(|source| Error::System { call: "readlink", source })?;
     let prefix = env::temp_dir().join(format!("heddle-callgrind-{}", process::id()));

@@ -41,8 +41,8 @@ pub fn pin(core: usize) -> Result<(), Error> {
     rustix::thread::sched_setaffinity(None, &cores).map_err(|source| Error::Pin { core, source })
 }
 
-/// Runs `work` on a new thread that is pinned to `core`. Threads and processes that it starts inherit the
-/// affinity.
+/// Runs `work` on a new thread that is pinned to `core`. Threads and processes that it starts
+/// inherit the affinity.
 ///
 /// # Errors
 ///
@@ -130,7 +130,8 @@ fn packet_count(workload: &Workload, batch: usize, cache: Cache, counts: SampleC
         Cache::Hot => (counts.packets / batch).max(1),
         Cache::Cold => counts.sweeps,
     };
-    // Measure fewer GSO packets, because each costs as much as all its segments and needs a 64 KiB buffer.
+    // Measure fewer GSO packets, because each costs as much as all its segments and needs a 64 KiB
+    // buffer.
     match workload.frames {
         Frames::Super => batch * (batches / 64).clamp(1, 64),
         _ => batch * batches,
@@ -147,7 +148,8 @@ struct BatchTimer<'a> {
 }
 
 impl BatchTimer<'_> {
-    /// Measures one repeat. Returns the pipeline's cycles per packet, and the cycles of the slowest batch.
+    /// Measures one repeat. Returns the pipeline's cycles per packet, and the cycles of the slowest
+    /// batch.
     fn repeat(&mut self, sweep: &mut Sweep) -> (f64, u64) {
         let (mut cycles, mut longest) = (0, 0);
         for _ in 0..self.packets / self.batch {
@@ -165,7 +167,8 @@ impl BatchTimer<'_> {
         (cycles as f64 / self.packets as f64, longest)
     }
 
-    /// The cycles per packet including I/O: allocating a buffer, copying the frame, transmitting and freeing.
+    /// The cycles per packet including I/O: allocating a buffer, copying the frame, transmitting
+    /// and freeing.
     fn cycles_with_io(&mut self) -> f64 {
         let start_tsc = tsc();
         for _ in 0..self.packets / self.batch {
@@ -190,7 +193,8 @@ fn timer_overhead() -> u64 {
 pub struct Sweep(Vec<u64>);
 
 impl Sweep {
-    /// Allocates twice the size of the last-level cache, which is assumed to be 32 MiB if sysfs lacks it.
+    /// Allocates twice the size of the last-level cache, which is assumed to be 32 MiB if sysfs
+    /// lacks it.
     pub fn of_this_machine() -> Self {
         const LLC_SIZE_FILE: &str = "/sys/devices/system/cpu/cpu0/cache/index3/size";
         let text = std::fs::read_to_string(LLC_SIZE_FILE).unwrap_or_default();

@@ -85,7 +85,8 @@ impl Default for Options {
     }
 }
 
-/// An error that aborts the benchmark. A regression is not an error, but a failure in the [`Report`].
+/// An error that aborts the benchmark. A regression is not an error, but a failure in the
+/// [`Report`].
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
@@ -129,7 +130,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Fails if a workload has dropped frames. A drop costs less than forwarding, and so invalidates a measurement.
+    /// Fails if a workload has dropped frames. A drop costs less than forwarding, and so
+    /// invalidates a measurement.
     fn check_drops(workload: &'static str, dropped: u64) -> Result<(), Self> {
         if dropped == 0 { Ok(()) } else { Err(Self::Lossy { workload, dropped }) }
     }

@@ -53,8 +53,8 @@ pub(crate) fn peer_ip(port: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from(u32::from(PEER_BASE) + u32::from(port)))
 }
 
-/// Adds an overlay's MAC, neighbour and peer entries. Endpoint 0 is local, and `remote` further ones are spread
-/// over the peers.
+/// Adds an overlay's MAC, neighbour and peer entries. Endpoint 0 is local, and `remote` further
+/// ones are spread over the peers.
 pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
     let mut tunnels = (TUNNEL.0..TUNNEL.0 + peers).map(PortId).cycle();
     for endpoint in 0..=remote {
@@ -78,7 +78,8 @@ pub fn seal(tables: &mut Tables, peers: u16) {
     (TUNNEL.0..TUNNEL.0 + peers).map(PortId).for_each(|port| encrypt_peer(tables, port, port));
 }
 
-/// Enables ESP for the peer at `port`. The keys derive from `number`, the port's ID in the workload's own numbering.
+/// Enables ESP for the peer at `port`. The keys derive from `number`, the port's ID in the
+/// workload's own numbering.
 pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
     if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
         let tunnel = Arc::make_mut(tunnel);
@@ -123,7 +124,8 @@ pub struct PeerEncapsulator {
 }
 
 impl PeerEncapsulator {
-    /// Creates the encapsulator for one worker; `None` if the network's frames do not come from peers.
+    /// Creates the encapsulator for one worker; `None` if the network's frames do not come from
+    /// peers.
     pub fn new(network: WorkloadNetwork, worker: u8) -> Option<Self> {
         let headers = outer_headers(peer_ip(TUNNEL.0), LOCAL_VTEP, [OUTER_MACS[1], OUTER_MACS[0]])?;
         let ports = (0..network.ports()).map(PortId).filter(|port| *port >= TUNNEL);
@@ -137,7 +139,8 @@ impl PeerEncapsulator {
         Self { sas: self.sas.into_iter().map(Outbound::short).collect(), ..self }
     }
 
-    /// Encapsulates a frame as if it were sent by the peer that hosts `endpoint`. Returns `None` if the buffer has no room.
+    /// Encapsulates a frame as if it were sent by the peer that hosts `endpoint`. Returns `None` if
+    /// the buffer has no room.
     pub fn wrap(&self, endpoint: u32, packet: &mut Packet) -> Option<()> {
         // The source port is per flow, and all frames of an endpoint are one flow here.
         let source_port = 0xc000 | u16::try_from(endpoint & 0x3fff).ok()?;

@@ -56,7 +56,8 @@ pub struct Row {
     pub packets: usize,
     /// Cycles per packet from the received batch to the transmit arrays.
     pub clocks: Repeats,
-    /// Cycles per packet including buffer allocation, copying, transmission and freeing; only with hot caches.
+    /// Cycles per packet including buffer allocation, copying, transmission and freeing; only with
+    /// hot caches.
     pub clocks_with_ends: Option<Repeats>,
     /// Memory allocations per packet.
     pub allocations: f64,

@@ -37,7 +37,8 @@ struct Run {
 
 const WORKLOADS: [&str; 3] = ["bridge-learned-1k", "esp-out-64", "esp-in-64"];
 const BATCH_SIZE: usize = 256;
-/// The multiplier for the packet count of a run. A longer run makes a slightly late start of one worker negligible.
+/// The multiplier for the packet count of a run. A longer run makes a slightly late start of one
+/// worker negligible.
 const RUN_LENGTH_FACTOR: usize = 16;
 
 impl Scaling {

@@ -10,14 +10,15 @@ use pipelines::tables::{Role, Tables};
 use super::workload::{GATEWAY, GATEWAY_MAC, Network, SEEDS, SEGMENT, Workload, mac};
 use super::{Error, configuration, overlay};
 
-/// A function that compiles a configuration file's text and a hash seed into forwarding tables. It assumes an underlay with jumbo frames.
+/// A function that compiles a configuration file's text and a hash seed into forwarding tables. It
+/// assumes an underlay with jumbo frames.
 pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
 
 static CONFIG_COMPILER: OnceLock<Compiler> = OnceLock::new();
 
-/// Sets the configuration compiler that builds the benchmarks' tables. The daemon passes its own, because this crate cannot depend on it;
-/// the default is [`Network::tables`]. Only the first call has an effect. It is global because the released entry points have no parameter
-/// for it.
+/// Sets the configuration compiler that builds the benchmarks' tables. The daemon passes its own,
+/// because this crate cannot depend on it; the default is [`Network::tables`]. Only the first call
+/// has an effect. It is global because the released entry points have no parameter for it.
 pub fn set_compiler(compiler: Compiler) {
     CONFIG_COMPILER.get_or_init(|| compiler);
 }
@@ -56,8 +57,8 @@ impl Topology {
             peers.for_each(|(number, port)| overlay::encrypt_peer(&mut tables, number, *port));
         }
         if let Network::Clients(_) = network {
-            // The clients are behind a router, so their port needs anti-spoofing off. The configuration file has that setting only per
-            // network.
+            // The clients are behind a router, so their port needs anti-spoofing off. The
+            // configuration file has that setting only per network.
             tables.ports.row_mut(topology.ports[0].index()).identity = None;
         }
         Ok((topology, tables))

@@ -24,7 +24,8 @@ const GSO_SIZE: u16 = 1448;
 
 const L3_OFFSET: usize = ethernet::HEADER_LEN;
 const L4_OFFSET: usize = L3_OFFSET + ipv4::HEADER_LEN;
-/// The offset of the transport header, [`L4_OFFSET`], as the `u16` that [`Offload::csum_start`] needs.
+/// The offset of the transport header, [`L4_OFFSET`], as the `u16` that [`Offload::csum_start`]
+/// needs.
 const CSUM_START: u16 = 34;
 const _: () = assert!(CSUM_START as usize == L4_OFFSET);
 
@@ -95,7 +96,8 @@ impl Traffic {
         PortId(u16::try_from(port).unwrap_or_default())
     }
 
-    /// Writes the next frame for ingress `port` to `buffer`, and returns the index of its source endpoint.
+    /// Writes the next frame for ingress `port` to `buffer`, and returns the index of its source
+    /// endpoint.
     pub fn write(&mut self, port: PortId, buffer: &mut [u8]) -> u32 {
         self.frame_count = self.frame_count.wrapping_add(1);
         let source = self.choose_source(port);

@@ -33,7 +33,8 @@ pub struct Workload {
     pub target: Option<f64>,
 }
 
-/// VPP's cycles per packet. No workload sets this any more; the type remains for compatibility with earlier releases.
+/// VPP's cycles per packet. No workload sets this any more; the type remains for compatibility with
+/// earlier releases.
 #[deprecated(note = "the constant VPP figures were removed")]
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Vpp {
@@ -46,8 +47,8 @@ pub struct Vpp {
 /// The network of a workload. Its one segment has a gateway and no storm limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Network {
-    /// This many configured endpoints, each with a port, a MAC and IP addresses, under anti-spoofing: the
-    /// default setup.
+    /// This many configured endpoints, each with a port, a MAC and IP addresses, under
+    /// anti-spoofing: the default setup.
     Endpoints(u16),
     /// Two configured endpoints with this many ACL rules each. The last rule allows their traffic.
     Ruled(u32),
@@ -55,18 +56,18 @@ pub enum Network {
     Learned(u32),
     /// This many learned MAC addresses behind two trunks, each with its own VLAN for the segment.
     Trunks(u32),
-    /// VXLAN encapsulation from one local endpoint to this many on one peer. The underlay is IPv4 without UDP
-    /// checksums, and anti-spoofing is on.
+    /// VXLAN encapsulation from one local endpoint to this many on one peer. The underlay is IPv4
+    /// without UDP checksums, and anti-spoofing is on.
     Encap(u32),
     /// VXLAN decapsulation: the reverse direction of `Encap`, with frames from the peer.
     Decap(u32),
-    /// ESP encryption from one local endpoint to one on each of this many peers, with AES-128-GCM and extended
-    /// sequence numbers.
+    /// ESP encryption from one local endpoint to one on each of this many peers, with AES-128-GCM
+    /// and extended sequence numbers.
     Seal(u16),
     /// ESP decryption: the reverse direction of `Seal`, with frames from the peers.
     Open(u16),
-    /// This many connections from clients behind one port to a service with one backend behind another. Packets
-    /// flow in both directions.
+    /// This many connections from clients behind one port to a service with one backend behind
+    /// another. Packets flow in both directions.
     Clients(u32),
 }
 
@@ -144,7 +145,8 @@ pub(super) enum Variant {
     Default,
     /// The network has no idle services.
     NoServices,
-    /// The endpoints have flow offload programs, but every packet takes the slow path, because offload is disabled for the second endpoint.
+    /// The endpoints have flow offload programs, but every packet takes the slow path, because
+    /// offload is disabled for the second endpoint.
     Veths,
     /// Every 16th frame is addressed to a port number on which a service's backend listens.
     Mixed,
@@ -397,8 +399,8 @@ pub const GATEWAY_MAC: MacAddr = MacAddr([0x02, 0x42, 0xff, 0, 0, 1]);
 /// The gateway's address.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 255, 255, 254);
 
-/// The MAC address of an endpoint: unique, unicast, locally administered and otherwise pseudo-random. It is
-/// computed, so that generating a frame reads no table.
+/// The MAC address of an endpoint: unique, unicast, locally administered and otherwise
+/// pseudo-random. It is computed, so that generating a frame reads no table.
 #[inline]
 pub fn mac(endpoint: u32) -> MacAddr {
     // Multiplication by an odd number permutes the low 32 bits. The upper 16 are a fixed prefix.

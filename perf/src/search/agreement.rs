@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::simulated::SimulatedDevice;
 use super::{Device, Goal, Search};
 
-/// The environment variable with the path of the package's virtual environment. `tests/run` sets it.
+/// The environment variable with the path of the package's virtual environment. `tests/run` sets
+/// it.
 const VENV_VARIABLE: &str = "HEDDLE_MLRSEARCH";
 
 #[test]
@@ -30,8 +31,8 @@ fn matches_mlrsearch_on_a_noisy_device() {
     assert_agreement(&SimulatedDevice { noise_percent: 20, ..device });
 }
 
-/// Asserts that both searches find lower bounds within the goals' width of each other, and returns this
-/// crate's.
+/// Asserts that both searches find lower bounds within the goals' width of each other, and returns
+/// this crate's.
 fn assert_agreement(device: &SimulatedDevice) -> [f64; 2] {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let budget = Duration::from_secs(600);

@@ -36,8 +36,8 @@ use trials::{Bounds, TrialResult, Trials};
 pub struct Search {
     /// The goals, each of which gets a result.
     pub goals: Vec<Goal>,
-    /// The minimum load in packets per second. It must be positive, and give at least one packet in the
-    /// shortest trial.
+    /// The minimum load in packets per second. It must be positive, and give at least one packet in
+    /// the shortest trial.
     pub min_load: f64,
     /// The maximum load in packets per second: the generator's capacity.
     pub max_load: f64,
@@ -63,8 +63,8 @@ pub trait Device {
 pub struct Trial {
     /// Packets that were scheduled.
     pub sent: u64,
-    /// Scheduled packets that did not arrive. This includes those that the generator failed to send (RFC 9971,
-    /// section 4.9.1), so that a load that was never offered cannot pass.
+    /// Scheduled packets that did not arrive. This includes those that the generator failed to send
+    /// (RFC 9971, section 4.9.1), so that a load that was never offered cannot pass.
     pub lost: u64,
 }
 
@@ -73,8 +73,8 @@ pub struct Trial {
 pub struct Throughput {
     /// The relevant lower bound: the greatest load that reached the goal, below all that missed it.
     pub lower_bound: f64,
-    /// The relevant upper bound: the lowest load that missed the goal. `None` if the maximum load met it, so
-    /// the device may forward more.
+    /// The relevant upper bound: the lowest load that missed the goal. `None` if the maximum load
+    /// met it, so the device may forward more.
     pub upper_bound: Option<f64>,
     /// The conditional throughput: the forwarding rate at the lower bound.
     pub conditional: f64,
@@ -104,7 +104,8 @@ struct Run<'a, D> {
     trial_time: Duration,
 }
 
-/// Makes each load step slightly smaller than the goal's `width`, so that rounding never causes an extra trial.
+/// Makes each load step slightly smaller than the goal's `width`, so that rounding never causes an
+/// extra trial.
 const STEP_FACTOR: f64 = 0.999;
 
 impl Search {
@@ -113,7 +114,8 @@ impl Search {
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) for invalid loads or goals, an exhausted budget, or a trial that cannot be run.
+    /// [`Error`](enum@Error) for invalid loads or goals, an exhausted budget, or a trial that
+    /// cannot be run.
     pub fn run<D: Device>(
         &self,
         device: &mut D,
@@ -142,9 +144,10 @@ impl Search {
 
     /// The load of the goal's next trial; `None` if the goal is finished or unreachable.
     ///
-    /// Trials run at `start` until that load is classified as a lower or upper bound. The search then moves towards the opposite bound in
-    /// doubling steps, but never past the midpoint of the bounds, so a distant bound found for another goal costs no extra trials.
-    /// Midpoints and steps are logarithmic.
+    /// Trials run at `start` until that load is classified as a lower or upper bound. The search
+    /// then moves towards the opposite bound in doubling steps, but never past the midpoint of the
+    /// bounds, so a distant bound found for another goal costs no extra trials. Midpoints and steps
+    /// are logarithmic.
     fn next_load(&self, goal: &Goal, start: f64, bounds: Bounds) -> Option<f64> {
         let step_ratio = 1.0 - STEP_FACTOR * goal.width;
         match (bounds.lower, bounds.upper) {
@@ -165,7 +168,8 @@ impl Search {
 }
 
 impl<D: Device> Run<'_, D> {
-    /// The forwarding rate at maximum offered load (RFC 2285, section 3.6.2), clamped to the load range.
+    /// The forwarding rate at maximum offered load (RFC 2285, section 3.6.2), clamped to the load
+    /// range.
     fn max_forwarding_rate(&mut self) -> Result<f64, Error<D::Error>> {
         let Search { goals, min_load, max_load, .. } = self.search;
         let duration = goals.iter().map(|goal| goal.initial_trial).max().unwrap_or_default();
@@ -180,8 +184,8 @@ impl<D: Device> Run<'_, D> {
         Ok(())
     }
 
-    /// The load and duration of the next trial for the first unfinished goal. A later goal's trials can
-    /// invalidate a bound of an earlier goal, which is then resumed.
+    /// The load and duration of the next trial for the first unfinished goal. A later goal's trials
+    /// can invalidate a bound of an earlier goal, which is then resumed.
     fn next_trial(&self, goals: &[Goal], initial_loads: &[f64]) -> Option<(f64, Duration)> {
         goals.iter().zip(initial_loads).find_map(|(goal, &start)| {
             let load = self.search.next_load(goal, start, self.trials.bounds(goal))?;

@@ -65,11 +65,12 @@ impl Trials {
     }
 }
 
-/// Classifies a load as in RFC 9971, appendix A. The trial time still missing from the duration sum is assumed
-/// first to pass and then to fail. If both give the same result, the load is decided.
+/// Classifies a load as in RFC 9971, appendix A. The trial time still missing from the duration sum
+/// is assumed first to pass and then to fail. If both give the same result, the load is decided.
 ///
-/// Short trials can establish an upper bound but no lower bound, because loss in a short trial implies loss in
-/// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
+/// Short trials can establish an upper bound but no lower bound, because loss in a short trial
+/// implies loss in a long one. Short trials with low loss only offset those with high loss, as far
+/// as the exceed ratio allows.
 fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
     let trial_time = |is_full: bool, high_loss: bool| -> Duration {
         let is_selected = |trial: &&TrialResult| {
@@ -94,8 +95,8 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
     }
 }
 
-/// The loss ratio of the full-length trials at the quantile given by the exceed ratio (RFC 9971, appendix B).
-/// Time missing from the duration sum counts as total loss.
+/// The loss ratio of the full-length trials at the quantile given by the exceed ratio (RFC 9971,
+/// appendix B). Time missing from the duration sum counts as total loss.
 fn quantile_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
     trials.retain(|trial| trial.duration >= goal.final_trial);
     trials.sort_by(|trial, other| trial.loss_ratio.total_cmp(&other.loss_ratio));
@@ -131,11 +132,12 @@ mod tests {
         ]
     }
 
-    /// The trials of appendix C.2: count, seconds and loss ratio, and the classification for each goal from
-    /// appendix C.3.
+    /// The trials of appendix C.2: count, seconds and loss ratio, and the classification for each
+    /// goal from appendix C.3.
     ///
-    /// The appendix calls the load a lower bound for the last goal at the last two points, where 43 % and 27 %
-    /// of the time exceed the loss ratio and 20 % are allowed. By the code of appendix A it is an upper bound.
+    /// The appendix calls the load a lower bound for the last goal at the last two points, where 43
+    /// % and 27 % of the time exceed the loss ratio and 20 % are allowed. By the code of appendix A
+    /// it is an upper bound.
     const RFC_EXAMPLE_TRIALS: [(usize, u64, f64, [Class; 4]); 6] = [
         (59, 1, 0.0, [Undecided; 4]),
         (1, 1, 0.01, [UpperBound, Undecided, Undecided, Undecided]),

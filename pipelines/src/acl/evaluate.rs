@@ -41,7 +41,8 @@ impl Tuple {
 }
 
 impl<'t> Acls<'t> {
-    /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything is allowed.
+    /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything
+    /// is allowed.
     pub(super) fn for_endpoint(
         tables: &'t Tables,
         policy: &'t Policy,
@@ -60,14 +61,16 @@ impl<'t> Acls<'t> {
         self.binding().map_or(Mode::Enforce, |binding| binding.mode)
     }
 
-    /// Whether the ACLs confine untrusted code, and so lack the exceptions that basic ones have had.
+    /// Whether the ACLs confine untrusted code, and so lack the exceptions that basic ones have
+    /// had.
     pub(super) fn is_strict(self) -> bool {
         self.binding()
             .is_some_and(|binding| binding.mode == Mode::Enforce && binding.owner.is_some())
     }
 
-    /// What a tracked flow has in the MAC address field of its conntrack entry: a hash of both ACLs; its initial direction, which
-    /// cannot be inferred from addresses since those can be forged; and the domain that has allowed it.
+    /// What a tracked flow has in the MAC address field of its conntrack entry: a hash of both
+    /// ACLs; its initial direction, which cannot be inferred from addresses since those can be
+    /// forged; and the domain that has allowed it.
     #[inline(always)]
     pub(super) fn stamp(self, initial_direction: Direction, domain: DomainTag) -> MacAddr {
         let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::content_hash);
@@ -149,8 +152,8 @@ impl<'t> Acls<'t> {
         });
     }
 
-    /// The ends of a flow, with a published port's client in place of the gateway that heddle has translated it to. Basic ACLs see
-    /// the gateway.
+    /// The ends of a flow, with a published port's client in place of the gateway that heddle has
+    /// translated it to. Basic ACLs see the gateway.
     fn real_ends(
         self,
         state: &WorkerState,

@@ -16,8 +16,8 @@ pub(super) enum FlowKind {
     LaterFragment,
     /// An ICMP error that quotes a packet with this protocol and these addresses and ports.
     IcmpError(u8, Ends),
-    /// A fragment whose ports are behind further extension headers, or whose TCP header is incomplete (RFC 1858, 3).
-    /// Legitimate senders produce neither.
+    /// A fragment whose ports are behind further extension headers, or whose TCP header is
+    /// incomplete (RFC 1858, 3). Legitimate senders produce neither.
     HiddenPorts,
     /// Neither IP nor ARP.
     NonIp,
@@ -80,7 +80,8 @@ pub(super) fn ip_addresses(packet: &Packet) -> Option<Ends> {
     is_ip.then(|| Ends::read(packet.data(), &headers)).flatten()
 }
 
-/// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for non-first fragments.
+/// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for
+/// non-first fragments.
 fn header_offsets(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
     let kind = layers.kind;
@@ -110,8 +111,8 @@ fn is_link_control(packet: &Packet) -> bool {
     }
 }
 
-/// The flags of a TCP header that lies wholly within this packet or fragment. Bytes after the IP packet's end do not
-/// count.
+/// The flags of a TCP header that lies wholly within this packet or fragment. Bytes after the IP
+/// packet's end do not count.
 fn tcp_flags(packet: &Packet, headers: &Headers) -> Option<u8> {
     let ip_len = match headers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.total_length.get().into(),

@@ -34,7 +34,8 @@ use crate::tables::{Role, Tables};
 use evaluate::{Acls, Tuple};
 use flow_kind::FlowKind;
 
-/// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL denies it.
+/// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL
+/// denies it.
 pub fn send<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -62,7 +63,8 @@ pub fn deliver<T: Trace>(
     (policy, egress): (&Policy, Egress),
     packet: &Packet,
 ) -> Step {
-    // ACLs do not apply to packets from heddle's host stack, or to replies that the switch generates by rewriting a request.
+    // ACLs do not apply to packets from heddle's host stack, or to replies that the switch
+    // generates by rewriting a request.
     let is_from_heddle =
         packet.in_port == egress.port || matches!(tables.port(packet.in_port).role, Role::Host(_));
     match Acls::for_endpoint(tables, policy, egress.segment) {
@@ -80,8 +82,9 @@ pub fn applies_to(tables: &Tables, port: PortId) -> bool {
     policy.is_some_and(|policy| Acls::for_endpoint(tables, policy, row.role.segment()).is_some())
 }
 
-/// Records which end has opened an established TCP connection of the endpoint at `port`. That allows nothing: the entry has the hash
-/// of no rule set, so the rules are evaluated at the next packet.
+/// Records which end has opened an established TCP connection of the endpoint at `port`. That
+/// allows nothing: the entry has the hash of no rule set, so the rules are evaluated at the next
+/// packet.
 pub fn track_open_connection(
     flows: &Table,
     port: PortId,
@@ -92,7 +95,8 @@ pub fn track_open_connection(
     flows.insert_established(&flow_entry(port, protocol::TCP, &ends, UNEVALUATED), now);
 }
 
-/// Whether a packet is for heddle's own stack or is a backend's hairpin reply to a VIP, rather than a request to a service.
+/// Whether a packet is for heddle's own stack or is a backend's hairpin reply to a VIP, rather than
+/// a request to a service.
 fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
     let Some((gateway, ends)) = from.gateway.zip(flow_kind::ip_addresses(packet)) else {
         return false;
@@ -111,7 +115,8 @@ fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
             .map_or_else(|| gateway.owns(address.into()), |services| !is_for_service(services))
 }
 
-/// Adds bytes that the kernel has forwarded to the meter of their connection at the endpoint `port`.
+/// Adds bytes that the kernel has forwarded to the meter of their connection at the endpoint
+/// `port`.
 pub(crate) fn count_offloaded(
     state: &WorkerState,
     port: PortId,
@@ -143,7 +148,8 @@ fn check_packet<T: Trace>(
         FlowKind::LinkControl if acls.is_strict() && leaves_link(acls.tables, port, packet) => {
             false
         }
-        // ARP and ND must always work, and non-first fragments are harmless because they cannot be reassembled without the first.
+        // ARP and ND must always work, and non-first fragments are harmless because they cannot be
+        // reassembled without the first.
         FlowKind::LinkControl | FlowKind::LaterFragment => true,
         FlowKind::HiddenPorts => false,
         FlowKind::NonIp => acls.judge::<T>(state, &Flow::foreign(direction), 0).allows,
@@ -191,7 +197,8 @@ fn track_flow<T: Trace>(
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let bytes = if probe::is_probing() { 0 } else { bytes };
     let (is_original, earlier_stamp) = match find_flow(state, port, protocol, &ends) {
-        // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing an allowed flow's tuple.
+        // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing
+        // an allowed flow's tuple.
         Some((entry, is_original))
             if acls.is_current(
                 entry.connection.station,
@@ -203,14 +210,17 @@ fn track_flow<T: Trace>(
             state.trace::<T>(|| TraceEvent::Followed);
             return true;
         }
-        // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's hit counter.
+        // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's
+        // hit counter.
         entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => return false,
-        // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
-        // so that a reply is not taken for a new flow.
+        // The rules have changed, so evaluate the flow again from its initiator's side. A denied
+        // flow stays tracked, so that a reply is not taken for a new flow.
         Some((entry, is_original)) if !is_syn => (is_original, Some(entry.connection.station)),
-        // Taking this for a reply would let a server that may accept any client send to any address.
+        // Taking this for a reply would let a server that may accept any client send to any
+        // address.
         None if direction == Direction::Sent && acls.is_strict() => (true, None),
-        // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower port is the server.
+        // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower
+        // port is the server.
         None if protocol == protocol::TCP && !is_syn => {
             (ends.source.port >= ends.destination.port, None)
         }
@@ -273,7 +283,8 @@ fn store_flow(
 /// The stamp of a flow that no rules have seen.
 const UNEVALUATED: MacAddr = MacAddr::BROADCAST;
 
-/// Builds the conntrack entry of a flow that the ACL allows. The entry's segment field holds the endpoint's port ID.
+/// Builds the conntrack entry of a flow that the ACL allows. The entry's segment field holds the
+/// endpoint's port ID.
 fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) -> Connection {
     let Ends { source: client, destination } = *ends;
     Connection {

@@ -17,8 +17,9 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Identity, Port, Tables};
 use crate::{bridge, drops};
 
-/// Drops a packet with a source address that is not the endpoint's own (in Ethernet, IP, ARP or neighbour discovery),
-/// a message that only routers may send, or broadcast and multicast above the storm limit.
+/// Drops a packet with a source address that is not the endpoint's own (in Ethernet, IP, ARP or
+/// neighbour discovery), a message that only routers may send, or broadcast and multicast above the
+/// storm limit.
 #[inline(always)]
 pub fn admit<T: Trace>(
     state: &mut WorkerState,
@@ -52,8 +53,8 @@ pub fn storm_control(state: &WorkerState, port: &Port) -> Step {
     }
 }
 
-/// Drops a frame with a spoofed source MAC. It is logged only if the address belongs to another port, since an attacker could fill the log
-/// with invented addresses.
+/// Drops a frame with a spoofed source MAC. It is logged only if the address belongs to another
+/// port, since an attacker could fill the log with invented addresses.
 #[cold]
 fn drop_spoofed_mac(state: &WorkerState, tables: &Tables, from: &Origin<'_>, source: u64) -> Step {
     if let Some((key, owner)) = bridge::owner(tables, from, source) {
@@ -84,7 +85,8 @@ fn check_ipv4(identity: &Identity, packet: &Packet) -> Step {
     }
 }
 
-/// Whether a packet from 0.0.0.0 is a DHCP request (RFC 2131, 4.1) or an IGMP report (RFC 3376, 4.2.13).
+/// Whether a packet from 0.0.0.0 is a DHCP request (RFC 2131, 4.1) or an IGMP report (RFC 3376,
+/// 4.2.13).
 fn is_dhcp_or_igmp_without_address(header: &ipv4::Header, packet: &Packet) -> bool {
     let is_dhcp = || {
         layer4::<udp::Header>(packet)
@@ -98,8 +100,8 @@ fn is_dhcp_or_igmp_without_address(header: &ipv4::Header, packet: &Packet) -> bo
         }
 }
 
-/// The ARP sender must be the endpoint. A probe has no sender IP address yet (RFC 5227, 2.1.1). Other non-IP frames
-/// pass.
+/// The ARP sender must be the endpoint. A probe has no sender IP address yet (RFC 5227, 2.1.1).
+/// Other non-IP frames pass.
 #[inline(never)]
 fn check_arp(identity: &Identity, packet: &Packet) -> Step {
     if packet.layers.kind != Kind::Arp {
@@ -119,8 +121,8 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
     };
     let source = header.source();
     let is_icmp = packet.layers.protocol == protocol::ICMPV6;
-    // Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC 4862, 5.4.2; RFC
-    // 3810, 5.2.13).
+    // Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC
+    // 4862, 5.4.2; RFC 3810, 5.2.13).
     let is_valid = identity.owns(source.into())
         || source.is_unspecified() && (is_icmp || packet.layers.l4 == 0);
     if !(is_valid || is_icmp && is_link_local_mld_report(source, packet)) {
@@ -129,8 +131,8 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
     if is_icmp { check_ndp(identity, source, packet) } else { Continue(()) }
 }
 
-/// Whether a packet is an MLD report from any link-local address. A kernel's link-local address need not derive from
-/// its MAC address (RFC 7217).
+/// Whether a packet is an MLD report from any link-local address. A kernel's link-local address
+/// need not derive from its MAC address (RFC 7217).
 #[cold]
 fn is_link_local_mld_report(source: Ipv6Addr, packet: &Packet) -> bool {
     let is_report = || {
@@ -141,8 +143,8 @@ fn is_link_local_mld_report(source: Ipv6Addr, packet: &Packet) -> bool {
     source.is_unicast_link_local() && is_report()
 }
 
-/// Checks neighbour discovery (RFC 4861). The link-layer address options and an advertised target must be the
-/// endpoint's, and only the gateway may send router messages.
+/// Checks neighbour discovery (RFC 4861). The link-layer address options and an advertised target
+/// must be the endpoint's, and only the gateway may send router messages.
 fn check_ndp(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Step {
     let Some((header, body)) = layer4::<icmpv6::Header>(packet) else {
         return drop(drops::MALFORMED);

@@ -1,7 +1,9 @@
-//! Punts the frames by which a virtual machine gets its addresses or announces its arrival. The verdict names the guest's port.
+//! Punts the frames by which a virtual machine gets its addresses or announces its arrival. The
+//! verdict names the guest's port.
 //!
-//! This precedes anti-spoofing and ACLs, because a guest sends those frames before it has an address, or from an IPv6 link-local address
-//! that does not follow from its MAC address (RFC 7217).
+//! This precedes anti-spoofing and ACLs, because a guest sends those frames before it has an
+//! address, or from an IPv6 link-local address that does not follow from its MAC address (RFC
+//! 7217).
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,4 +1,5 @@
-//! Bridging to a network's [host port](crate::gateway::host_port): unicast frames and the copies of a flood.
+//! Bridging to a network's [host port](crate::gateway::host_port): unicast frames and the copies of
+//! a flood.
 
 use std::ops::ControlFlow::Break;
 
@@ -32,15 +33,16 @@ pub(crate) fn send_to_kernel<T: Trace>(
     Verdict::Forward(egress)
 }
 
-/// Whether a flooded frame may be copied from its ingress port to `port`, where one of the two leads to the host's kernel.
+/// Whether a flooded frame may be copied from its ingress port to `port`, where one of the two
+/// leads to the host's kernel.
 #[cold]
 pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [from, to] = [packet.in_port, port].map(|port| tables.port(port));
     let segment = if from.bars.is_host_port() { from.role.segment() } else { to.role.segment() };
     let Some(row) = tables.segment(segment) else { return false };
     match to.role {
-        // ARP and ND are not flooded to peers, which answer them from their own tables and would see the shared gateway address as a
-        // duplicate.
+        // ARP and ND are not flooded to peers, which answer them from their own tables and would
+        // see the shared gateway address as a duplicate.
         Role::Tunnel(_) => {
             row.routes.as_ref().is_some_and(|routes| routes.lead_out)
                 && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)

@@ -13,8 +13,8 @@ use crate::drops::{self, drop};
 use crate::packet::parse::MacAddresses;
 use crate::tables::{Bars, Features, Tables};
 
-/// The destination of notices: loop probes, and the locations of guests. They are never forwarded, so an endpoint cannot send one to
-/// another host.
+/// The destination of notices: loop probes, and the locations of guests. They are never forwarded,
+/// so an endpoint cannot send one to another host.
 pub const NOTICE_GROUP: MacAddr = MacAddr([0x03, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
 /// The destination of BPDUs (IEEE 802.1Q-2018, table 8-1).
@@ -41,7 +41,8 @@ pub(super) fn receive(
     guest::punt_dhcp_reply(state, tables, from, addresses, packet)
 }
 
-/// Punts a notice to the network's host stack. A VLAN that only trunks carry has none, so there the ingress port is named instead.
+/// Punts a notice to the network's host stack. A VLAN that only trunks carry has none, so there the
+/// ingress port is named instead.
 #[cold]
 pub(crate) fn punt_notice(state: &WorkerState, from: &Origin<'_>) -> Verdict {
     multicast::punt(state, from, from.host.map_or(from.id, |host| host.port))

@@ -28,7 +28,8 @@ use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
 use crate::tables::{Bars, Features, Port, Role, Tables};
 
-/// Handles the control frames of [guests](guest) and [cards](lan), and drops what a blocked port receives.
+/// Handles the control frames of [guests](guest) and [cards](lan), and drops what a blocked port
+/// receives.
 #[inline(always)]
 pub(crate) fn intercept(
     state: &WorkerState,
@@ -57,8 +58,8 @@ pub(crate) fn learns_on(tables: &Tables, from: &Origin<'_>, port: &Port) -> bool
     }
 }
 
-/// Learns the source MAC address (IEEE 802.1Q-2018, 8.7) on ports that learn. Drops a frame whose source belongs to
-/// another port.
+/// Learns the source MAC address (IEEE 802.1Q-2018, 8.7) on ports that learn. Drops a frame whose
+/// source belongs to another port.
 #[inline(always)]
 pub fn learn<T: Trace>(
     state: &mut WorkerState,
@@ -89,7 +90,8 @@ pub(crate) fn learn_source<T: Trace>(
     Continue(())
 }
 
-/// Learns a source MAC address whose FDB entry is missing, is on another port, or was not yet refreshed in this second.
+/// Learns a source MAC address whose FDB entry is missing, is on another port, or was not yet
+/// refreshed in this second.
 #[cold]
 #[inline(never)]
 fn learn_slow<T: Trace>(
@@ -124,8 +126,9 @@ fn learn_slow<T: Trace>(
     Continue(())
 }
 
-/// The port that owns a source MAC address (a configured endpoint's or the gateway's), if that is not the ingress port. Trunks may use the
-/// gateway's address, since it may be another host's gateway.
+/// The port that owns a source MAC address (a configured endpoint's or the gateway's), if that is
+/// not the ingress port. Trunks may use the gateway's address, since it may be another host's
+/// gateway.
 #[cold]
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
@@ -138,13 +141,14 @@ pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, Po
     (owner != from.id).then_some((key, owner))
 }
 
-/// Builds the log event for a source MAC address that is configured on a port other than the ingress port, or on no port.
+/// Builds the log event for a source MAC address that is configured on a port other than the
+/// ingress port, or on no port.
 pub fn misplaced(key: Key, from: &Origin<'_>, owner: Option<PortId>) -> DuplicateEvent {
     DuplicateEvent { key, seen_at: from.id, belongs: owner, outcome: Outcome::Misplaced }
 }
 
-/// Looks up the destination MAC address, and returns the egress port with its port table entry. Floods multicast, broadcast and unknown
-/// unicast. Never returns the ingress port.
+/// Looks up the destination MAC address, and returns the egress port with its port table entry.
+/// Floods multicast, broadcast and unknown unicast. Never returns the ingress port.
 #[inline(always)]
 pub fn forward<'t, T: Trace>(
     state: &mut WorkerState,
@@ -186,8 +190,8 @@ pub fn forward<'t, T: Trace>(
     }
 }
 
-/// Drops a frame between ports that share an isolation group. The TCP MSS is also clamped here, because all tunnel ports are in an
-/// isolation group, so all tunnel traffic passes this function.
+/// Drops a frame between ports that share an isolation group. The TCP MSS is also clamped here,
+/// because all tunnel ports are in an isolation group, so all tunnel traffic passes this function.
 #[inline(never)]
 pub fn pass<T: Trace>(
     state: &mut WorkerState,
@@ -224,15 +228,16 @@ fn passes_restrictions(
             || host_port::passes_flood_copy(tables, port, packet))
 }
 
-/// The packed result of an FDB lookup: the port in the upper 16 bits, and in the lower 16 the port's generation for a learned address or
-/// zero for a static one.
+/// The packed result of an FDB lookup: the port in the upper 16 bits, and in the lower 16 the
+/// port's generation for a learned address or zero for a static one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Location(u32);
 
 impl Location {
     pub(crate) const NONE: Self = Self(u32::MAX);
 
-    /// Looks up a MAC address among the configured ones, then among those learned in the last `ageing` seconds.
+    /// Looks up a MAC address among the configured ones, then among those learned in the last
+    /// `ageing` seconds.
     #[inline(always)]
     pub(crate) fn lookup(
         tables: &Tables,
@@ -248,7 +253,8 @@ impl Location {
         Some(Self(u32::from(port.0) << 16 | u32::from(generation.number())))
     }
 
-    /// The port and its port table entry; `None` if the port number has been reused since the MAC address was learned.
+    /// The port and its port table entry; `None` if the port number has been reused since the MAC
+    /// address was learned.
     #[inline(always)]
     pub(crate) fn port(self, tables: &Tables, segment: SegmentId) -> Option<(PortId, &Port)> {
         let port = PortId((self.0 >> 16) as u16);

@@ -13,8 +13,8 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{header_mut, layer4};
 use crate::tables::{Port, Role};
 
-/// Lowers the MSS option of a TCP SYN to fit both ports, if one of them is a tunnel. The option is never raised or
-/// added: without it the MSS is 536 bytes (RFC 9293, 3.7.1).
+/// Lowers the MSS option of a TCP SYN to fit both ports, if one of them is a tunnel. The option is
+/// never raised or added: without it the MSS is 536 bytes (RFC 9293, 3.7.1).
 pub fn clamp<T: Trace>(state: &mut WorkerState, from: &Port, to: &Port, packet: &mut Packet) {
     let is_tunnel = |port: &Port| matches!(port.role, Role::Tunnel(_));
     if packet.layers.protocol == protocol::TCP && (is_tunnel(from) || is_tunnel(to)) {
@@ -43,8 +43,8 @@ pub fn limit<T: Trace>(state: &mut WorkerState, mtu: Mtu, packet: &mut Packet) {
     }
 }
 
-/// Lowers a SYN's MSS to fit `mtu` bytes, and returns the new value. TCP and IP options are not counted (RFC 6691,
-/// 2).
+/// Lowers a SYN's MSS to fit `mtu` bytes, and returns the new value. TCP and IP options are not
+/// counted (RFC 6691, 2).
 fn lower_mss(mtu: u16, packet: &mut Packet) -> Option<u16> {
     let (segment, options) = layer4::<tcp::Header>(packet)?;
     if !segment.has(tcp::SYN) {
@@ -87,8 +87,8 @@ fn lower_mss_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16>
     Some(max_mss)
 }
 
-/// The offsets of all MSS values in a SYN's options, as a bit mask: options have at most 40 bytes. `None` if they are
-/// malformed, which is left to the receiver.
+/// The offsets of all MSS values in a SYN's options, as a bit mask: options have at most 40 bytes.
+/// `None` if they are malformed, which is left to the receiver.
 fn mss_offsets(options: &[u8]) -> Option<u64> {
     let mut mss_offsets = 0;
     let mut offset = 0;

@@ -20,12 +20,12 @@ use crate::tables::groups::NO_MEMBERS;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 
-/// The source MAC address of the IGMP and MLD messages and reachability probes that heddle sends to peers. All hosts use the same one, so a
-/// receiver can tell that a frame is from heddle.
+/// The source MAC address of the IGMP and MLD messages and reachability probes that heddle sends to
+/// peers. All hosts use the same one, so a receiver can tell that a frame is from heddle.
 pub const SNOOPING_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
-/// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD messages are punted to the host stack
-/// instead, which proxies them.
+/// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD
+/// messages are punted to the host stack instead, which proxies them.
 #[inline(never)]
 pub fn forward<R, T: Trace>(
     state: &mut WorkerState,
@@ -34,7 +34,8 @@ pub fn forward<R, T: Trace>(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step<R> {
-    // Bridges must not forward the reserved addresses 01:80:c2:00:00:00 to 0f (IEEE 802.1Q-2018, table 8-1).
+    // Bridges must not forward the reserved addresses 01:80:c2:00:00:00 to 0f (IEEE 802.1Q-2018,
+    // table 8-1).
     if addresses.destination & !0xf == 0x0180_c200_0000 {
         return Break(Verdict::Drop(drops::RESERVED_GROUP));
     }
@@ -54,7 +55,8 @@ pub fn forward<R, T: Trace>(
     Break(Verdict::Flood(from.segment, member_list))
 }
 
-/// Punts a message for the control plane, such as an IGMP report or a peer's reachability probe, subject to the ingress port's rate limit.
+/// Punts a message for the control plane, such as an IGMP report or a peer's reachability probe,
+/// subject to the ingress port's rate limit.
 pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
         Some(limit) if limit.admits(state.now) => Verdict::Punt(host),
@@ -103,7 +105,8 @@ pub fn is_heard(
     is_snooped && addresses.is_to_group() && is_message(packet)
 }
 
-/// Whether an IGMP or MLD message from a peer is exempt from the source MAC check: a proxy report from heddle, or a bridge's query.
+/// Whether an IGMP or MLD message from a peer is exempt from the source MAC check: a proxy report
+/// from heddle, or a bridge's query.
 pub fn is_of_switch(
     tables: &Tables,
     segment: SegmentId,

@@ -23,8 +23,9 @@ use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables, Unknown};
 
-/// Answers an ARP or ND request for a known address in place, and floods or drops one for an unknown address, as configured. Gratuitous
-/// requests get no answer. Requests from peers pass unchanged, since the peer has already failed to resolve them.
+/// Answers an ARP or ND request for a known address in place, and floods or drops one for an
+/// unknown address, as configured. Gratuitous requests get no answer. Requests from peers pass
+/// unchanged, since the peer has already failed to resolve them.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -73,8 +74,9 @@ fn answer_request<T: Trace>(
     }
 }
 
-/// Whether the endpoint that is configured with `mac` may use another MAC address, so that it has to answer itself. Requests of the host's
-/// kernel are always answered, since they do not reach peers.
+/// Whether the endpoint that is configured with `mac` may use another MAC address, so that it has
+/// to answer itself. Requests of the host's kernel are always answered, since they do not reach
+/// peers.
 fn may_differ(tables: &Tables, from: &Origin<'_>, mac: MacAddr) -> bool {
     let owner = || tables.stations.find(Key::new(from.segment, mac)?);
     from.port.learns
@@ -114,8 +116,8 @@ pub fn reply_arp(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     address_to_sender(mac, packet)
 }
 
-/// Rewrites a neighbour solicitation into the advertisement from `mac` (RFC 4861, 7.2.4), with these extra flags.
-/// Returns `None`, and changes nothing, if the solicitation is invalid.
+/// Rewrites a neighbour solicitation into the advertisement from `mac` (RFC 4861, 7.2.4), with
+/// these extra flags. Returns `None`, and changes nothing, if the solicitation is invalid.
 pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Option<()> {
     let l3 = usize::from(packet.layers.l3);
     let l4 = usize::from(packet.layers.l4);
@@ -156,7 +158,8 @@ struct Advertisement {
 }
 
 impl Advertisement {
-    /// Advertises that `target` is at `mac`: to the requester, or to all nodes if the requester has no address.
+    /// Advertises that `target` is at `mac`: to the requester, or to all nodes if the requester has
+    /// no address.
     fn new(mac: MacAddr, flags: u32, requester: Ipv6Addr, target: Ipv6Addr) -> Self {
         let (destination, solicited) = if requester.is_unspecified() {
             (ALL_NODES, 0)

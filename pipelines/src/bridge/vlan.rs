@@ -7,12 +7,13 @@
 //! | trunk, untagged or priority-tagged | joins the native segment, if any; the tag is removed | native: unchanged; dropped if it has a tag |
 //! | trunk, tagged | joins the VLAN's segment, if any; the tag is removed | tagged |
 //!
-//! Only the outermost tag counts, customer or service; further tags are payload. Priority, drop eligibility and the
-//! tag's type stay with the frame: they are restored on a tagged egress, and lost on an untagged one (IEEE
-//! 802.1Q-2018, 6.9). A frame that arrived untagged leaves with a customer tag of priority zero.
+//! Only the outermost tag counts, customer or service; further tags are payload. Priority, drop
+//! eligibility and the tag's type stay with the frame: they are restored on a tagged egress, and
+//! lost on an untagged one (IEEE 802.1Q-2018, 6.9). A frame that arrived untagged leaves with a
+//! customer tag of priority zero.
 //!
-//! So an endpoint's port admits only untagged and priority-tagged frames (802.1Q-2018, 6.9), except that it carries
-//! tags of other VLANs transparently, as a provider bridge does.
+//! So an endpoint's port admits only untagged and priority-tagged frames (802.1Q-2018, 6.9), except
+//! that it carries tags of other VLANs transparently, as a provider bridge does.
 
 use std::ops::ControlFlow::Continue;
 
@@ -30,8 +31,8 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::parse;
 use crate::tables::trunk::{Tagging, Trunk};
 
-/// The VLAN ingress step of an endpoint. Removes a priority tag, and treats other tags as payload. Drops frames that
-/// are malformed or tagged with the endpoint's own VLAN.
+/// The VLAN ingress step of an endpoint. Removes a priority tag, and treats other tags as payload.
+/// Drops frames that are malformed or tagged with the endpoint's own VLAN.
 #[inline(always)]
 pub fn accept<T: Trace>(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Step {
     if packet.layers.are_plain() { Continue(()) } else { accept_tagged::<T>(state, from, packet) }
@@ -52,8 +53,8 @@ fn accept_tagged<T: Trace>(
     }
 }
 
-/// The VLAN ingress step of a trunk. Removes the tag of a frame whose VLAN maps to a segment (see [`Origin`]), and
-/// drops other frames and malformed ones.
+/// The VLAN ingress step of a trunk. Removes the tag of a frame whose VLAN maps to a segment (see
+/// [`Origin`]), and drops other frames and malformed ones.
 #[inline(never)]
 pub fn enter<T: Trace>(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Step {
     parse::complete(packet)?;
@@ -92,12 +93,14 @@ pub fn leave<T: Trace>(
     match tagging {
         Tagging::Tagged(vid) => {
             let tag = vlan::Tag::new(vid, packet.layers.marking);
-            // There is always headroom for the tag, so only an invalid checksum offset can make this fail.
+            // There is always headroom for the tag, so only an invalid checksum offset can make
+            // this fail.
             if dataplane::memory::vlan::push(packet, tag).is_none() {
                 return drop(BAD_OFFLOAD);
             }
         }
-        // The native VLAN is sent untagged, so a tag inside the frame would put it into another VLAN (VLAN hopping).
+        // The native VLAN is sent untagged, so a tag inside the frame would put it into another
+        // VLAN (VLAN hopping).
         Tagging::Native(_) if begins_with_tag(packet) => return drop(drops::NATIVE_TAG),
         Tagging::Native(_) => {}
     }

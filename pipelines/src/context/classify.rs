@@ -1,4 +1,5 @@
-//! The parse pass over a batch: finds each frame's header offsets, and prefetches the table entries that forwarding will read.
+//! The parse pass over a batch: finds each frame's header offsets, and prefetches the table entries
+//! that forwarding will read.
 
 use dataplane::memory::{Layers, Packet};
 use dataplane::wire::ethernet;
@@ -51,7 +52,8 @@ fn parse_and_prefetch(
     let addresses = MacAddresses::of(header);
     if let Some(key) = Key::of_word(from.segment, addresses.destination) {
         tables.stations.prefetch(key);
-        // Ports with MAC learning off use only the static FDB, so they need no prefetch of the learned one.
+        // Ports with MAC learning off use only the static FDB, so they need no prefetch of the
+        // learned one.
         if from.port.learns {
             state.fdb.prefetch(key);
         }

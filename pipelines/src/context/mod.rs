@@ -1,4 +1,5 @@
-//! The context of the pipeline's stages: per-worker state, a packet's ingress port and network, and the parse pass over a batch.
+//! The context of the pipeline's stages: per-worker state, a packet's ingress port and network, and
+//! the parse pass over a batch.
 
 pub mod classify;
 pub(crate) mod flow_cache;

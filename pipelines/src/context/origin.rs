@@ -1,7 +1,9 @@
-//! The ingress context of a packet: the table entries of its port and network, looked up once for consecutive packets that share them.
+//! The ingress context of a packet: the table entries of its port and network, looked up once for
+//! consecutive packets that share them.
 //!
-//! A packet from the underlay is attributed to a peer's port if its outer source address is that peer's and its VNI is a shared network.
-//! Otherwise it stays on the underlay port, without a segment. Decryption sets the peer's port earlier: see [`ipsec`](crate::ipsec).
+//! A packet from the underlay is attributed to a peer's port if its outer source address is that
+//! peer's and its VNI is a shared network. Otherwise it stays on the underlay port, without a
+//! segment. Decryption sets the peer's port earlier: see [`ipsec`](crate::ipsec).
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
@@ -11,24 +13,28 @@ use crate::packet::outer;
 use crate::tables::services::Services;
 use crate::tables::{HostStack, Identity, Port, Role, Segment, Tables, Unknown};
 
-/// A packet's ingress port and segment, with their table entries. It seldom changes within a batch, except on trunks.
+/// A packet's ingress port and segment, with their table entries. It seldom changes within a batch,
+/// except on trunks.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'t> {
     /// The ingress port, or the peer's port for a tunnelled packet.
     pub id: PortId,
     /// The port table entry of the ingress port.
     pub port: &'t Port,
-    /// The packet's segment; on a trunk, the one that its VLAN tag maps to. [`SegmentId::NONE`] if it has none.
+    /// The packet's segment; on a trunk, the one that its VLAN tag maps to. [`SegmentId::NONE`] if
+    /// it has none.
     pub segment: SegmentId,
     /// The gateway's addresses in the segment, if it has any.
     pub gateway: Option<&'t Identity>,
-    /// The gateway's MAC address as an integer, or an impossible value if the segment has no gateway.
+    /// The gateway's MAC address as an integer, or an impossible value if the segment has no
+    /// gateway.
     pub gateway_mac: u64,
     /// The segment's port to heddle's host stack, if it has one.
     pub host: Option<&'t HostStack>,
     /// The segment's MAC ageing time, in seconds.
     pub ageing: u32,
-    /// The action for ARP and ND requests for unknown addresses; `None` if ARP and ND suppression is off.
+    /// The action for ARP and ND requests for unknown addresses; `None` if ARP and ND suppression
+    /// is off.
     pub unknown_neighbor: Option<Unknown>,
     /// Whether the segment checks source IP addresses.
     pub guarded: bool,
@@ -38,12 +44,14 @@ pub struct Origin<'t> {
     pub sealed: bool,
     /// The length of the outer headers, in bytes.
     pub outer: u8,
-    /// The port that physically received the packets. For tunnelled packets it is the underlay port, not the peer's.
+    /// The port that physically received the packets. For tunnelled packets it is the underlay
+    /// port, not the peer's.
     receiving_port: PortId,
-    /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context share.
+    /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context
+    /// share.
     origin_key: OriginKey,
-    /// The receiving port if it is an access port, so that all its packets have the same origin. [`NO_PORT`] for a trunk, underlay or
-    /// tunnel.
+    /// The receiving port if it is an access port, so that all its packets have the same origin.
+    /// [`NO_PORT`] for a trunk, underlay or tunnel.
     access_port: PortId,
     /// Whether the ingress port or segment has changed within the current run of packets.
     is_mixed_run: bool,
@@ -140,7 +148,8 @@ impl<'t> Origin<'t> {
         }
     }
 
-    /// Whether the packets passed to [`Origin::advance`] came from more than one ingress port or segment.
+    /// Whether the packets passed to [`Origin::advance`] came from more than one ingress port or
+    /// segment.
     pub fn has_several_ports(&self) -> bool {
         self.is_mixed_run
     }
@@ -150,12 +159,14 @@ impl<'t> Origin<'t> {
         self.has_policy
     }
 
-    /// Whether the network has service health checks, which use high TCP and UDP ports of the gateway's address.
+    /// Whether the network has service health checks, which use high TCP and UDP ports of the
+    /// gateway's address.
     pub(crate) fn has_health_checks(&self) -> bool {
         self.services.is_some_and(|services| !services.has_no_health_checks)
     }
 
-    /// Updates the origin for the next packet. Returns true if the packet's port has a single origin, and so no outer headers.
+    /// Updates the origin for the next packet. Returns true if the packet's port has a single
+    /// origin, and so no outer headers.
     #[inline(always)]
     pub fn advance(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
         let is_access_port = self.access_port == packet.in_port;

@@ -46,7 +46,8 @@ pub struct WorkerState {
     pub duplicates: Arc<DuplicateLog>,
     /// The MAC addresses of each packet that the slow path is processing, from the parse pass.
     pub addresses: Vec<MacAddresses>,
-    /// The conntrack hash of each packet in the current slow-path batch. It is filled only in networks with services.
+    /// The conntrack hash of each packet in the current slow-path batch. It is filled only in
+    /// networks with services.
     pub hashes: Vec<u64>,
     /// The predicted conntrack slot of each packet in the current slow-path batch.
     pub hints: Vec<Hint>,
@@ -58,9 +59,11 @@ pub struct WorkerState {
     pub seals: bool,
     /// The flow cache. Only a [`Switch`](crate::switch::Switch) has one.
     pub cache: Option<Box<FlowCache>>,
-    /// The NAT conntrack lookups for the current packet. The flow cache uses them to detect when its entry becomes stale.
+    /// The NAT conntrack lookups for the current packet. The flow cache uses them to detect when
+    /// its entry becomes stale.
     pub connection_reads: Cell<Reads>,
-    /// The ACL conntrack lookups for the current packet. The flow cache uses them to detect when its entry becomes stale.
+    /// The ACL conntrack lookups for the current packet. The flow cache uses them to detect when
+    /// its entry becomes stale.
     pub flow_reads: Cell<Reads>,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
@@ -144,7 +147,8 @@ impl WorkerState {
         found
     }
 
-    /// Increments the counter of new connections if `inserted` is a new entry, and returns `inserted`.
+    /// Increments the counter of new connections if `inserted` is a new entry, and returns
+    /// `inserted`.
     #[inline]
     pub fn count(&self, inserted: Inserted) -> Inserted {
         self.balancing.begun.add(u64::from(matches!(inserted, Inserted::New(_))));

@@ -69,7 +69,8 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
 const HOST_STACK_BASE: u8 = 88;
 
 dataplane::drop_reasons! { HOST_STACK_BASE,
-    /// The drop reasons of heddle's host stack, apart from those that it shares with the forwarding pipeline.
+    /// The drop reasons of heddle's host stack, apart from those that it shares with the forwarding
+    /// pipeline.
     OF_THE_HOST_STACK,
     UNANSWERABLE = "unanswerable", "The frame was for heddle itself but cannot be answered: it is malformed, tagged, or from an address outside the network.";
     BAD_MEMBERSHIP = "bad_membership", "An IGMP or MLD message was malformed, or came from beyond the link.";

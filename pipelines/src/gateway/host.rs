@@ -1,8 +1,9 @@
-//! Routing between endpoints and the host's kernel, including over the shared link: the one TAP device that all networks share.
+//! Routing between endpoints and the host's kernel, including over the shared link: the one TAP
+//! device that all networks share.
 //!
-//! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there. That route leads to
-//! the network's own host port, or to the shared link for a network from before an upgrade. The
-//! kernel and the gateway act as one router, so only the kernel decrements the TTL.
+//! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there.
+//! That route leads to the network's own host port, or to the shared link for a network from before
+//! an upgrade. The kernel and the gateway act as one router, so only the kernel decrements the TTL.
 //!
 //! [`HostLink::routes`]: crate::tables::host::HostLink::routes
 
@@ -34,7 +35,8 @@ use crate::tables::{Role, Tables};
 
 const DNS_PORT: u16 = 53;
 
-/// Routes a packet from the host's kernel, received on the TAP that all networks share, to a local endpoint. Other packets continue.
+/// Routes a packet from the host's kernel, received on the TAP that all networks share, to a local
+/// endpoint. Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -49,7 +51,8 @@ pub fn enter<T: Trace>(
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-    // Only local endpoints are reachable: a remote one would reply to its own host, which has the same gateway address.
+    // Only local endpoints are reachable: a remote one would reply to its own host, which has the
+    // same gateway address.
     let endpoint = find_endpoint(tables, Neighbor { segment, address })
         .filter(|(_, port)| !matches!(tables.port(*port).role, Role::Tunnel(_)));
     if let Some((gateway, (mac, port))) = gateway.zip(endpoint) {
@@ -63,8 +66,8 @@ pub fn enter<T: Trace>(
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// Whether a packet from the host's kernel originated at an endpoint. The host's firewall should have dropped it, but networks must stay
-/// isolated even if those rules are missing.
+/// Whether a packet from the host's kernel originated at an endpoint. The host's firewall should
+/// have dropped it, but networks must stay isolated even if those rules are missing.
 fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
     Ends::of_addresses(packet).is_none_or(|Ends { source, .. }| {
         let sender = IpAddr::from(source.address);
@@ -107,8 +110,9 @@ fn forward<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether the host's kernel reaches a packet's sender through the network's own TAP device. That includes source addresses outside the
-/// network's subnets, which the host may route through an endpoint.
+/// Whether the host's kernel reaches a packet's sender through the network's own TAP device. That
+/// includes source addresses outside the network's subnets, which the host may route through an
+/// endpoint.
 fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source: Socket { address, .. }, .. }) = Ends::of_addresses(packet) else {
         return false;
@@ -124,8 +128,9 @@ fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     })
 }
 
-/// Whether the host's kernel has a return route to a packet's sender. Over the TAP that all networks share, that requires a configured
-/// endpoint in a routed subnet that sends from its own MAC address.
+/// Whether the host's kernel has a return route to a packet's sender. Over the TAP that all
+/// networks share, that requires a configured endpoint in a routed subnet that sends from its own
+/// MAC address.
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source, .. }) = Ends::of_addresses(packet) else { return false };
     let neighbor = Neighbor { segment: from.segment, address: source.address };
@@ -153,8 +158,8 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
         && is_routed_back(tables, from, packet)
 }
 
-/// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo requests and neighbour
-/// discovery.
+/// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo
+/// requests and neighbour discovery.
 fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
     let is_stack_port = |protocol, port| {
         matches!(protocol, protocol::TCP | protocol::UDP)

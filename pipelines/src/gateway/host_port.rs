@@ -1,10 +1,12 @@
-//! A network's host port: the TAP by which the host's kernel is attached to the network, as to a Linux bridge.
+//! A network's host port: the TAP by which the host's kernel is attached to the network, as to a
+//! Linux bridge.
 //!
-//! The kernel has the gateway's MAC and IP addresses there, so frames pass unchanged. It reaches VIPs at
-//! [`RELAY_MAC`], since a Linux bridge does not send to its own address.
+//! The kernel has the gateway's MAC and IP addresses there, so frames pass unchanged. It reaches
+//! VIPs at [`RELAY_MAC`], since a Linux bridge does not send to its own address.
 //!
-//! In an overlay every host has these addresses. A peer takes a frame from the gateway's MAC address as one from the
-//! sender's kernel, records its [return path](return_path), and sends the replies to [`RELAY_MAC`].
+//! In an overlay every host has these addresses. A peer takes a frame from the gateway's MAC
+//! address as one from the sender's kernel, records its [return path](return_path), and sends the
+//! replies to [`RELAY_MAC`].
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -27,7 +29,8 @@ use crate::tables::conntrack::return_path::Entry;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 
-/// Handles frames that this host's or a peer's kernel has sent, and remote endpoints' replies to this host's kernel. Other frames continue.
+/// Handles frames that this host's or a peer's kernel has sent, and remote endpoints' replies to
+/// this host's kernel. Other frames continue.
 #[inline(always)]
 pub(crate) fn handle_kernel_frame<T: Trace>(
     state: &mut WorkerState,
@@ -111,7 +114,8 @@ fn forward_from_kernel<T: Trace>(
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     if matches!(to.role, Role::Tunnel(_)) {
         match client_mac {
-            // Restore the client's source MAC address, so that the peer treats the packet as one that the client has sent directly.
+            // Restore the client's source MAC address, so that the peer treats the packet as one
+            // that the client has sent directly.
             Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
             None if !allows_remote_kernel(tables, from) => {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
@@ -122,7 +126,8 @@ fn forward_from_kernel<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether a host's kernel may reach this network's endpoints on other hosts. False for an internal network.
+/// Whether a host's kernel may reach this network's endpoints on other hosts. False for an internal
+/// network.
 pub(crate) fn allows_remote_kernel(tables: &Tables, from: &Origin<'_>) -> bool {
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
     routes.is_some_and(|routes| routes.lead_out)
@@ -137,7 +142,8 @@ fn set_gateway_mac(
     MacAddresses { destination: from.gateway_mac, ..addresses }
 }
 
-/// The client's MAC address, if the kernel has DNATed a local endpoint's packet and is forwarding it to another endpoint.
+/// The client's MAC address, if the kernel has DNATed a local endpoint's packet and is forwarding
+/// it to another endpoint.
 fn dnat_client_mac(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Option<MacAddr> {
     let tuple = Ends::of_addresses(packet)?;
     let endpoint_at = |address| find_endpoint(tables, Neighbor { segment: from.segment, address });

@@ -1,5 +1,5 @@
-//! The gateway of a network. It answers ARP, neighbour discovery and echo requests in place, passes other packets for its addresses to the
-//! [`host`] or to heddle's host stack, and routes the rest.
+//! The gateway of a network. It answers ARP, neighbour discovery and echo requests in place, passes
+//! other packets for its addresses to the [`host`] or to heddle's host stack, and routes the rest.
 
 pub mod host;
 pub(crate) mod host_port;
@@ -32,8 +32,8 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::snat::SnatAddress;
 use crate::tables::{Identity, Limits, Tables};
 
-/// Handles a frame for the gateway's MAC address: replies in place, punts it to the host stack, or routes it. Other
-/// frames continue.
+/// Handles a frame for the gateway's MAC address: replies in place, punts it to the host stack, or
+/// routes it. Other frames continue.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -47,7 +47,8 @@ pub fn answer<T: Trace>(
         return Continue(());
     }
     let Some(gateway) = from.gateway else { return Continue(()) };
-    // ARP and ND from a host port are left to the kernel, which answers for the gateway's addresses there.
+    // ARP and ND from a host port are left to the kernel, which answers for the gateway's addresses
+    // there.
     if !is_for_gateway && from.port.bars.is_host_port() {
         return Continue(());
     }
@@ -116,7 +117,8 @@ fn receive<T: Trace>(
             state.trace::<T>(|| TraceEvent::Answered(Kind::Ipv6));
             return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
         }
-        // The host stack would reject a packet for a VIP, whose service may have ports or backends that are not known yet.
+        // The host stack would reject a packet for a VIP, whose service may have ports or backends
+        // that are not known yet.
         let is_for_vip = from.services.is_some_and(|services| services.is_vip(address.into()));
         if is_for_vip && tables.is_incomplete(from.segment) {
             return Break(Verdict::Drop(drops::AWAITING_RECORDS));
@@ -133,8 +135,8 @@ fn receive<T: Trace>(
     route::pass::<T>(state, tables, from, address, packet)
 }
 
-/// Whether a packet is an ARP reply or a neighbour advertisement. Those are for the host's kernel, since heddle's own
-/// stack resolves no addresses.
+/// Whether a packet is an ARP reply or a neighbour advertisement. Those are for the host's kernel,
+/// since heddle's own stack resolves no addresses.
 fn is_neighbor_reply(packet: &Packet) -> bool {
     let is_advertisement =
         |(icmp, _): (&icmpv6::Header, _)| icmp.kind == icmpv6::NEIGHBOR_ADVERTISEMENT;
@@ -149,7 +151,8 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
     }
 }
 
-/// Punts the packet to heddle's host stack, subject to the rate limits of the network and the sender.
+/// Punts the packet to heddle's host stack, subject to the rate limits of the network and the
+/// sender.
 fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
     let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;
@@ -172,7 +175,8 @@ fn is_dns_query(packet: &Packet) -> bool {
         && layer4::<udp::Header>(packet).is_some_and(|(udp, _)| udp.destination_port == 53)
 }
 
-/// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any other packet.
+/// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any
+/// other packet.
 fn rewrite_to_reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     match packet.layers.kind {
         Kind::Arp => reply_arp(gateway, packet),
@@ -219,7 +223,8 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     address_to_sender(gateway.mac, packet)
 }
 
-/// Answers an ICMPv6 echo request (RFC 4443, 4.2). Swapping the addresses does not change the pseudo-header's sum.
+/// Answers an ICMPv6 echo request (RFC 4443, 4.2). Swapping the addresses does not change the
+/// pseudo-header's sum.
 fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let l3 = packet.layers.l3;
     let l4 = packet.layers.l4;
@@ -236,8 +241,9 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     address_to_sender(gateway.mac, packet)
 }
 
-/// Reflects each fragment of an ICMPv6 echo request, since the host stack does not reassemble IPv6. Non-first fragments of other ICMPv6
-/// messages are reflected too, but the sender discards them for lack of the first.
+/// Reflects each fragment of an ICMPv6 echo request, since the host stack does not reassemble IPv6.
+/// Non-first fragments of other ICMPv6 messages are reflected too, but the sender discards them for
+/// lack of the first.
 fn reply_fragment(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let headers = Fragment::of_any_protocol(packet)?.headers;
     if (headers.kind, headers.protocol) != (Kind::Ipv6, protocol::ICMPV6) {

@@ -66,7 +66,8 @@ pub fn pass<T: Trace>(
     }
 }
 
-/// The packet's source IP address; `None` if it must not be routed: it is from a peer, which routes its own packets, or is VLAN-tagged.
+/// The packet's source IP address; `None` if it must not be routed: it is from a peer, which routes
+/// its own packets, or is VLAN-tagged.
 fn routable_source(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
     if matches!(from.port.role, Role::Tunnel(_)) || !packet.layers.are_plain() {
         return None;

@@ -16,8 +16,8 @@ use crate::packet::icmp_error::IcmpCause;
 use crate::tables::published::Frontend;
 use crate::tables::{Identity, Role};
 
-/// Rewrites the packet into an ICMP error for its sender, from `source` or else from the gateway's first address.
-/// Returns `None`, and changes nothing, if no error may be sent.
+/// Rewrites the packet into an ICMP error for its sender, from `source` or else from the gateway's
+/// first address. Returns `None`, and changes nothing, if no error may be sent.
 pub fn answer(
     from: &Origin<'_>,
     source: Option<IpAddr>,
@@ -96,17 +96,18 @@ fn error_v6(
     finish_reply(packet, ipv6::HEADER_LEN, protocol::ICMPV6)
 }
 
-/// The gateway's addresses, if they can be the source of an ICMP error. Errors for a remote sender come from the original destination
-/// instead, because its host accepts only endpoints' addresses.
+/// The gateway's addresses, if they can be the source of an ICMP error. Errors for a remote sender
+/// come from the original destination instead, because its host accepts only endpoints' addresses.
 fn usable_gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
-    // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from its own address.
+    // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from
+    // its own address.
     let sender_has_gateway_address =
         matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
     from.gateway.filter(|_| !sender_has_gateway_address)
 }
 
-/// RFC 1122, 3.2.2: no error is sent about an error, a non-first fragment, or a multicast or broadcast packet, nor to
-/// an address that is not a single host.
+/// RFC 1122, 3.2.2: no error is sent about an error, a non-first fragment, or a multicast or
+/// broadcast packet, nor to an address that is not a single host.
 fn may_be_answered_v4(ip: &ipv4::Header, packet: &Packet) -> bool {
     // 224 and above are multicast, class E and broadcast.
     let is_unicast = |address: Ipv4Addr| address.octets()[0] < 224;
@@ -136,8 +137,8 @@ fn is_error_v4(packet: &Packet) -> bool {
     })
 }
 
-/// RFC 4443, 2.4 (e). As in IPv4, non-first fragments get no error, and neither does multicast, although the RFC
-/// allows some.
+/// RFC 4443, 2.4 (e). As in IPv4, non-first fragments get no error, and neither does multicast,
+/// although the RFC allows some.
 fn may_be_answered_v6(ip: &ipv6::Header, packet: &Packet) -> bool {
     let sender = ip.source();
     let bytes = packet.data().get(usize::from(packet.layers.l3)..).unwrap_or_default();
@@ -152,8 +153,8 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
     let Some(upper) = ipv6::upper_layer(packet) else { return true };
     let upper_bytes = packet.get(upper.offset..).unwrap_or_default();
     if upper.fragment {
-        // For a non-first fragment, the fragment header directly precedes `upper.offset`. For a first fragment this may read another
-        // header, which at worst suppresses the ICMP error.
+        // For a non-first fragment, the fragment header directly precedes `upper.offset`. For a
+        // first fragment this may read another header, which at worst suppresses the ICMP error.
         let header = packet.get(upper.offset - size_of::<ipv6::Fragment>()..).unwrap_or_default();
         let is_first = ipv6::Fragment::ref_from_prefix(header)
             .is_ok_and(|(fragment, _)| fragment.offset_bytes() == 0);
@@ -166,8 +167,8 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
         && upper_bytes.first().is_none_or(|&kind| kind < 128 || kind == icmpv6::REDIRECT)
 }
 
-/// Inserts space for the headers `H` in front of the IP packet, and truncates that packet to `quote_len` bytes. Returns `None`, and changes
-/// nothing, if there is no headroom.
+/// Inserts space for the headers `H` in front of the IP packet, and truncates that packet to
+/// `quote_len` bytes. Returns `None`, and changes nothing, if there is no headroom.
 fn insert_headers<H: wire::HeaderLayout + IntoBytes>(
     packet: &mut Packet,
     quote_len: u16,

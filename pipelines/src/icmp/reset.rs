@@ -9,8 +9,8 @@ use crate::icmp::error::finish_reply;
 use crate::packet::headers::{HOP_LIMIT, header_mut};
 use crate::packet::rewrite::Headers;
 
-/// Rewrites a TCP segment into a RST for its sender. Returns `None`, and changes nothing, if it is itself a RST or is
-/// malformed.
+/// Rewrites a TCP segment into a RST for its sender. Returns `None`, and changes nothing, if it is
+/// itself a RST or is malformed.
 pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     let reset = reset_header(packet.data(), headers)?;
     let l3 = packet.layers.l3;
@@ -34,8 +34,8 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     finish_reply(packet, length, protocol::TCP)
 }
 
-/// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment number. If the segment
-/// has none, the RST acknowledges the whole segment.
+/// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment
+/// number. If the segment has none, the RST acknowledges the whole segment.
 fn reset_header(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
     let l4 = headers.l4?;
     let (segment, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
@@ -77,7 +77,8 @@ fn ip_packet_end(frame: &[u8], headers: &Headers) -> Option<usize> {
     Some(headers.l3 + length)
 }
 
-/// Turns a segment's IPv4 header into that of its RST reply, except for the checksum. Returns the header length and pseudo-header sum.
+/// Turns a segment's IPv4 header into that of its RST reply, except for the checksum. Returns the
+/// header length and pseudo-header sum.
 fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     let source = ip.destination_address;
     let destination = ip.source_address;
@@ -96,7 +97,8 @@ fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, TCP_HEADER_LEN))
 }
 
-/// Turns a segment's IPv6 header into that of its RST reply. Returns the header length and pseudo-header sum.
+/// Turns a segment's IPv6 header into that of its RST reply. Returns the header length and
+/// pseudo-header sum.
 fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
     let source = ip.destination_address;
     let destination = ip.source_address;

@@ -22,8 +22,8 @@ use crate::packet::icmp_error::IcmpCause;
 use crate::tables::{Port, Role};
 use crate::{drops, egress};
 
-/// Stops a packet that exceeds the egress port's MTU. Returns an ICMP error to its sender if that is allowed, and
-/// otherwise drops it.
+/// Stops a packet that exceeds the egress port's MTU. Returns an ICMP error to its sender if that
+/// is allowed, and otherwise drops it.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -54,7 +54,8 @@ fn reject_oversized<T: Trace>(
         return Continue(());
     }
     undo::restore(state, from, packet);
-    // Send no error to heddle's host stack, which knows the MTU, or if only bytes after the IP packet make the frame too long.
+    // Send no error to heddle's host stack, which knows the MTU, or if only bytes after the IP
+    // packet make the frame too long.
     let sends_error = !matches!(from.port.role, Role::Host(_)) && ip_length(packet) > mtu.bytes();
     if !sends_error || error::answer(from, None, IcmpCause::TooBig(mtu), packet).is_none() {
         return Break(Verdict::Drop(drops::TOO_BIG));
@@ -63,10 +64,12 @@ fn reject_oversized<T: Trace>(
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// The GSO metadata with which an oversized TCP packet with a partial checksum is segmented to fit `mtu`.
+/// The GSO metadata with which an oversized TCP packet with a partial checksum is segmented to fit
+/// `mtu`.
 ///
-/// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket delivers them without their segment
-/// size. The partial checksum identifies them, since a packet from a physical link has a complete one.
+/// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket
+/// delivers them without their segment size. The partial checksum identifies them, since a packet
+/// from a physical link has a complete one.
 fn as_gso_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
     let offload = packet.offload;
     let layers = packet.layers;

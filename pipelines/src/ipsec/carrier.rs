@@ -20,11 +20,12 @@ pub(crate) trait OuterHeaders:
     /// The ESP next-header value of this IP version, for tunnel mode.
     const TUNNEL_PROTOCOL: u8;
 
-    /// The protocol and length of the IP payload; `None` for a fragment or a packet that is not for `address`.
+    /// The protocol and length of the IP payload; `None` for a fragment or a packet that is not for
+    /// `address`.
     fn protocol_and_len(&self, address: &Self::Address) -> Option<(u8, usize)>;
 
-    /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None` if the length
-    /// exceeds an IP packet's.
+    /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None`
+    /// if the length exceeds an IP packet's.
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
 
     fn traffic_class(&self) -> u8;
@@ -124,7 +125,8 @@ impl OuterHeaders for V6 {
     }
 }
 
-/// The range of the UDP datagram in an IPv4 packet; `None` if it has options or no complete datagram.
+/// The range of the UDP datagram in an IPv4 packet; `None` if it has options or no complete
+/// datagram.
 pub(crate) fn udp_range_v4(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
     let udp_len = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;

@@ -19,13 +19,13 @@ use crate::packet::parse::parse;
 use crate::tables::sa::{Aad, Inbound};
 use crate::tables::{Role, Tables};
 
-/// The offload state of a decrypted packet. Its UDP checksum is skipped: NAT may have invalidated it (RFC 3948, 3.1.2), and the ICV has
-/// already verified the data.
+/// The offload state of a decrypted packet. Its UDP checksum is skipped: NAT may have invalidated
+/// it (RFC 3948, 3.1.2), and the ICV has already verified the data.
 pub(super) const DECRYPTED_OFFLOAD: Offload =
     Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
 
-/// Decrypts an ESP packet from the underlay in place, and sets its ingress port to the SA's peer, which marks it as
-/// authenticated. Packets that are not ESP for this host are left unchanged.
+/// Decrypts an ESP packet from the underlay in place, and sets its ingress port to the SA's peer,
+/// which marks it as authenticated. Packets that are not ESP for this host are left unchanged.
 ///
 /// Breaks with a drop for an invalid packet, and with a handoff if another worker owns the SA.
 #[inline(always)]
@@ -119,18 +119,18 @@ pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t In
     sa.map(|sa| &**sa).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
 }
 
-/// Decrypts with an SA that this worker owns. If the SA's first packet fails, ownership is released, so that a forged packet cannot pin the
-/// SA to a worker.
+/// Decrypts with an SA that this worker owns. If the SA's first packet fails, ownership is
+/// released, so that a forged packet cannot pin the SA to a worker.
 #[inline(always)]
 pub(super) fn decrypt_as_owner(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())
 }
 
-/// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP header. In tunnel
-/// mode, the inner IP header is skipped and ignored.
+/// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP
+/// header. In tunnel mode, the inner IP header is skipped and ignored.
 ///
-/// The sequence number is untrusted until the ICV is verified, so the window is checked before and after (RFC 4303,
-/// 3.4.3).
+/// The sequence number is untrusted until the ICV is verified, so the window is checked before and
+/// after (RFC 4303, 3.4.3).
 #[inline(always)]
 fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     let malformed = drops::MALFORMED_ESP;

@@ -1,12 +1,13 @@
-//! ESP receive path for [batches](Batch) of datagrams: decrypts each in place, and merges the TCP segments in them into GSO packets, which
-//! then pass through the pipeline once.
+//! ESP receive path for [batches](Batch) of datagrams: decrypts each in place, and merges the TCP
+//! segments in them into GSO packets, which then pass through the pipeline once.
 //!
-//! Inner checksums are verified although the ICV covers them. The ICV shows only that the peer sent these bytes, and
-//! the merged packet has a partial checksum, which would make a corrupt segment valid. The sum is taken while the
-//! payload is copied out of the first-level cache.
+//! Inner checksums are verified although the ICV covers them. The ICV shows only that the peer sent
+//! these bytes, and the merged packet has a partial checksum, which would make a corrupt segment
+//! valid. The sum is taken while the payload is copied out of the first-level cache.
 //!
-//! Merging beyond 64 KiB, into BIG TCP packets, halves the number of ACKs but does not measurably raise throughput.
-//! Omitting the checksum gains 1 %, and the copy as well 4 %, which bounds the gain of decrypting straight into the merged packet.
+//! Merging beyond 64 KiB, into BIG TCP packets, halves the number of ACKs but does not measurably
+//! raise throughput. Omitting the checksum gains 1 %, and the copy as well 4 %, which bounds the
+//! gain of decrypting straight into the merged packet.
 
 use std::ops::ControlFlow::Break;
 
@@ -30,8 +31,9 @@ use crate::tables::{Role, Tables};
 /// The longest merged frame that fits into the outer IP packet.
 const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - UDP_VXLAN_LEN as usize;
 
-/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Single packets are decrypted here too, in arrival
-/// order, or later batches could advance the anti-replay window past them.
+/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Single
+/// packets are decrypted here too, in arrival order, or later batches could advance the anti-replay
+/// window past them.
 #[inline(never)]
 pub(crate) fn open_batches(
     state: &mut WorkerState,
@@ -60,8 +62,8 @@ pub(crate) fn open_batches(
     output.finish_merge();
 }
 
-/// Decrypts the datagrams of one batch into `output`. Those whose SA is unknown or owned by another worker stay encrypted, so that [`open`]
-/// drops them or hands them off.
+/// Decrypts the datagrams of one batch into `output`. Those whose SA is unknown or owned by another
+/// worker stay encrypted, so that [`open`] drops them or hands them off.
 fn decrypt_batch<C: OuterHeaders>(
     state: &WorkerState,
     tables: &Tables,
@@ -92,7 +94,8 @@ fn decrypt_batch<C: OuterHeaders>(
     }
 }
 
-/// The output of batch decryption: finished packets, and the GSO packet that TCP segments are still being merged into.
+/// The output of batch decryption: finished packets, and the GSO packet that TCP segments are still
+/// being merged into.
 struct Output<'o> {
     packets: &'o mut Vec<Packet>,
     pool: &'o mut Pool,
@@ -138,7 +141,8 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Coalesces a decrypted VXLAN datagram from `peer` into the pending GSO packet, or starts a new packet with it.
+    /// Coalesces a decrypted VXLAN datagram from `peer` into the pending GSO packet, or starts a
+    /// new packet with it.
     #[inline(always)]
     fn add_decrypted<C: OuterHeaders>(
         &mut self,
@@ -177,7 +181,8 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Finishes the pending merged packet and outputs it. It gets the inner packet's offload state, as from a kernel VXLAN device.
+    /// Finishes the pending merged packet and outputs it. It gets the inner packet's offload state,
+    /// as from a kernel VXLAN device.
     fn finish_merge(&mut self) {
         let Some(MergedPacket { mut packet, outer_len, tcp_run, .. }) = self.pending_merge.take()
         else {
@@ -194,14 +199,16 @@ impl Output<'_> {
             };
             packet.offload = Offload { csum_start: offload.csum_start + outer_len, ..offload };
         } else if let Ok(small_copy) = self.pool.duplicate(&packet) {
-            // A packet of only one segment is moved to a small buffer, so that it does not occupy a GSO-sized one.
+            // A packet of only one segment is moved to a small buffer, so that it does not occupy a
+            // GSO-sized one.
             self.pool.give(std::mem::replace(&mut packet, small_copy).into_frame());
         }
         self.packets.push(packet);
     }
 }
 
-/// Splits a VXLAN datagram into its outer header fields and its inner frame; `None` if the UDP length field is wrong.
+/// Splits a VXLAN datagram into its outer header fields and its inner frame; `None` if the UDP
+/// length field is wrong.
 #[inline(always)]
 fn split_vxlan(peer: PortId, traffic_class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
     let (udp, rest) = udp::Header::ref_from_prefix(datagram).ok()?;
@@ -211,13 +218,15 @@ fn split_vxlan(peer: PortId, traffic_class: u8, datagram: &[u8]) -> Option<(Tunn
     (usize::from(udp.length.get()) == datagram.len()).then_some((key, frame))
 }
 
-/// Starts coalescing at this frame if it is TCP. UDP is not coalesced, since later stages count and limit each datagram.
+/// Starts coalescing at this frame if it is TCP. UDP is not coalesced, since later stages count and
+/// limit each datagram.
 fn start_tcp_run(frame: &[u8]) -> Option<Run> {
     Layers::of(frame).filter(|layers| layers.protocol == protocol::TCP)?;
     Run::start(frame, Offload::PLAIN)
 }
 
-/// Writes the outer headers and the parts of a UDP datagram to an empty packet that has room for them.
+/// Writes the outer headers and the parts of a UDP datagram to an empty packet that has room for
+/// them.
 fn write_datagram<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&[u8]]) {
     let length_set = outer.set_payload(protocol::UDP, parts.iter().map(|part| part.len()).sum());
     debug_assert!(length_set.is_some(), "it was part of an IP packet");

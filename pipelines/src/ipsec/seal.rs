@@ -13,8 +13,8 @@ use crate::drops;
 use crate::tables::sa::{Outbound, UdpEncap};
 use crate::tables::tunnels::Underlay;
 
-/// Adds the ESP header and trailer to an outer packet, without encrypting it. The packet needs a gap of
-/// [`Outbound::gap`] bytes after its IP header, and tailroom for the trailer and the ICV.
+/// Adds the ESP header and trailer to an outer packet, without encrypting it. The packet needs a
+/// gap of [`Outbound::gap`] bytes after its IP header, and tailroom for the trailer and the ICV.
 ///
 /// # Errors
 ///
@@ -27,8 +27,8 @@ pub fn wrap(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) -> Result<(
     }
 }
 
-/// Encrypts a packet that [`wrap`] has prepared with this SA. Doing other work between the two calls is faster: the
-/// cipher's wide loads would stall on the narrow stores of the headers.
+/// Encrypts a packet that [`wrap`] has prepared with this SA. Doing other work between the two
+/// calls is faster: the cipher's wide loads would stall on the narrow stores of the headers.
 #[inline(always)]
 pub fn encrypt(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) {
     let result = match underlay.address {
@@ -86,8 +86,8 @@ pub(super) fn encrypted_len(payload_len: usize) -> usize {
     payload_len + esp::padding(payload_len) + esp::TRAILER_LEN + esp::ICV_LEN
 }
 
-/// Takes the next sequence number for the payload at `start`, and writes the ESP header and trailer around it.
-/// `frame` ends with the room for the ICV.
+/// Takes the next sequence number for the payload at `start`, and writes the ESP header and trailer
+/// around it. `frame` ends with the room for the ICV.
 #[inline(always)]
 pub(super) fn wrap_payload(
     sa: &Outbound,
@@ -174,7 +174,8 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
     Some(())
 }
 
-/// Encrypts in place; all ESP encryption goes through here. `esp_bytes` spans the ESP header, which has the nonce, to the end of the ICV.
+/// Encrypts in place; all ESP encryption goes through here. `esp_bytes` spans the ESP header, which
+/// has the nonce, to the end of the ICV.
 #[inline(always)]
 pub(super) fn encrypt_payload(sa: &Outbound, esp_bytes: &mut [u8]) -> Option<()> {
     let (header, esp_payload) = esp::Header::mut_from_prefix(esp_bytes).ok()?;

@@ -1,7 +1,8 @@
 //! ESP transmit path for GSO packets: segments and encrypts into one [batch](Batch) of datagrams.
 //!
-//! A segment is copied before it is encrypted, rather than encrypted straight from the GSO packet. Its checksum is at
-//! the start of the plaintext, so the payload has to be read first anyway, and that pass makes the copy.
+//! A segment is copied before it is encrypted, rather than encrypted straight from the GSO packet.
+//! Its checksum is at the start of the plaintext, so the payload has to be read first anyway, and
+//! that pass makes the copy.
 
 use std::net::IpAddr;
 
@@ -16,8 +17,8 @@ use super::seal::{encrypt_payload, encrypted_len, set_outer_headers, wrap_payloa
 use crate::tables::sa::Outbound;
 use crate::tables::tunnels::Underlay;
 
-/// How many segments are written before they are encrypted together. The delay avoids store-forwarding stalls, and the data still fits the
-/// L1 cache.
+/// How many segments are written before they are encrypted together. The delay avoids
+/// store-forwarding stalls, and the data still fits the L1 cache.
 const CRYPTO_GROUP_LEN: usize = 4;
 
 const VXLAN_HEADERS_LEN: usize = carrier::UDP_VXLAN_LEN as usize;
@@ -30,10 +31,11 @@ pub(crate) struct Segments<'p> {
     pub(crate) first_index: usize,
 }
 
-/// Encrypts as many segments as fit into `batch`, and returns their number. `batch` has the outer headers of an empty
-/// frame, with the SA's [gap](Outbound::gap).
+/// Encrypts as many segments as fit into `batch`, and returns their number. `batch` has the outer
+/// headers of an empty frame, with the SA's [gap](Outbound::gap).
 ///
-/// `None` unless the SA uses UDP in transport mode and a socket computes the checksum. `batch` must not be sent then.
+/// `None` unless the SA uses UDP in transport mode and a socket computes the checksum. `batch` must
+/// not be sent then.
 pub(crate) fn seal_batch(
     sa: &Outbound,
     underlay: &Underlay,
@@ -75,8 +77,8 @@ pub(crate) fn seal_batch(
     }
 }
 
-/// Writes a segment as an unencrypted ESP packet to the start of `room`, and returns its length. `None` if there is
-/// no such segment, no room or no sequence number.
+/// Writes a segment as an unencrypted ESP packet to the start of `room`, and returns its length.
+/// `None` if there is no such segment, no room or no sequence number.
 #[inline(always)]
 fn wrap_segment(
     sa: &Outbound,

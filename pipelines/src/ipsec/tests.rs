@@ -49,7 +49,8 @@ const DEFAULT: Params = Params {
 
 const PARAMS_COUNT: usize = 48;
 
-/// The SA parameters with index `number` among all combinations of cipher, IP version, UDP encapsulation, ESN and tunnel mode.
+/// The SA parameters with index `number` among all combinations of cipher, IP version, UDP
+/// encapsulation, ESN and tunnel mode.
 fn nth_params(number: usize) -> Params {
     let [is_v6, udp_encap, uses_esn, tunnel_mode] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
     Params { cipher: Cipher::ALL[number % 3], is_v6, udp_encap, uses_esn, tunnel_mode }
@@ -99,7 +100,8 @@ impl SaPair {
         Self { params, pool, state, tables, outbound, underlay }
     }
 
-    /// A VXLAN packet for this host with this inner frame, and `gap` free bytes after the IP header.
+    /// A VXLAN packet for this host with this inner frame, and `gap` free bytes after the IP
+    /// header.
     fn vxlan_packet(&mut self, inner: &[u8], gap: u16) -> Packet {
         let source = if self.params.is_v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
         let macs = (MacAddr([2, 0, 0, 0, 0, 12]), MacAddr([2, 0, 0, 0, 0, 11]));
@@ -111,7 +113,8 @@ impl SaPair {
         packet
     }
 
-    /// Builds a VXLAN packet with this inner frame, and returns its cleartext and its encrypted form.
+    /// Builds a VXLAN packet with this inner frame, and returns its cleartext and its encrypted
+    /// form.
     fn clear_and_esp(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let clear = self.vxlan_packet(inner, 0);
         (self.take_bytes(clear), self.encrypt_frame(inner).unwrap())
@@ -145,7 +148,8 @@ impl SaPair {
         }
     }
 
-    /// Asserts that a corrupted frame is either rejected or still decrypts to the payload of `clear`.
+    /// Asserts that a corrupted frame is either rejected or still decrypts to the payload of
+    /// `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
         if let Opened(bytes) = self.decrypt(damaged) {
             let ip_end = self.ip_end();

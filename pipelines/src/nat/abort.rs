@@ -1,8 +1,8 @@
 //! Resets both ends of a service's connection whose conntrack entry has ended while it was open.
 //!
-//! A valid reset needs a sequence number, which conntrack does not track. So the control thread sends each
-//! end a SYN, the *probe*. The end answers with a challenge ACK (RFC 5961, 4.2), and the pipeline answers
-//! that with a reset, as it does every other segment of such a connection.
+//! A valid reset needs a sequence number, which conntrack does not track. So the control thread
+//! sends each end a SYN, the *probe*. The end answers with a challenge ACK (RFC 5961, 4.2), and the
+//! pipeline answers that with a reset, as it does every other segment of such a connection.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};
@@ -30,8 +30,8 @@ use crate::tables::maps::Neighbor;
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
-/// A TCP SYN that provokes a challenge ACK from one end of an aborted connection, so that it can be reset. It is sent from the host stack's
-/// port.
+/// A TCP SYN that provokes a challenge ACK from one end of an aborted connection, so that it can be
+/// reset. It is sent from the host stack's port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
     /// The connection's network.
@@ -42,7 +42,8 @@ pub struct Probe {
     pub frame: Vec<u8>,
 }
 
-/// The expired or aborted connection to which a backend's packet belongs, if it has no live conntrack entry.
+/// The expired or aborted connection to which a backend's packet belongs, if it has no live
+/// conntrack entry.
 #[inline(never)]
 pub(super) fn ended_connection(
     state: &WorkerState,
@@ -52,7 +53,8 @@ pub(super) fn ended_connection(
     let Target::FromBackend(socket) = lookup.way else { return None };
     let sender = Listener { protocol: lookup.protocol, socket };
     let is_backend = from.services?.has_backend(sender);
-    // Skip senders that neither are nor recently were backends: offload ignores their ports, and both paths must behave alike.
+    // Skip senders that neither are nor recently were backends: offload ignores their ports, and
+    // both paths must behave alike.
     if !is_backend && !state.connections.has_aborted(socket.address, state.tick) {
         return None;
     }
@@ -60,7 +62,8 @@ pub(super) fn ended_connection(
     (age <= LINGER || is_backend && connection.protocol == protocol::TCP).then_some(connection)
 }
 
-/// Turns a `CONNECTION_ENDED` drop from [`connect`](super::connect) into a reset if the packet is TCP, and passes other results through.
+/// Turns a `CONNECTION_ENDED` drop from [`connect`](super::connect) into a reset if the packet is
+/// TCP, and passes other results through.
 #[inline(always)]
 pub(super) fn reset_if_ended<T: Trace, C>(
     step: Step<C>,
@@ -99,7 +102,8 @@ pub(super) fn reset_or_drop<T: Trace>(
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
-/// Builds the SYNs that provoke a reset at both ends of each connection that [`Table::abort`] or [`Table::take_expired`] has returned.
+/// Builds the SYNs that provoke a reset at both ends of each connection that [`Table::abort`] or
+/// [`Table::take_expired`] has returned.
 pub fn probes<'a>(
     (tables, connections): (&'a Tables, &'a Table),
     ended: &'a [(Connection, Phase)],
@@ -134,8 +138,8 @@ pub fn probes<'a>(
                     backend_syn(tables, segment, Some(client_mac), [source, backend])
                 }
             };
-            // The client's SYN-ACK is built as the backend's reply, so the pipeline translates it. It is skipped if the backend has sent a
-            // FIN.
+            // The client's SYN-ACK is built as the backend's reply, so the pipeline translates it.
+            // It is skipped if the backend has sent a FIN.
             let frame = build_syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
             let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
             [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
@@ -144,8 +148,9 @@ pub fn probes<'a>(
     })
 }
 
-/// Builds the SYN that makes a backend send a challenge ACK. Its source MAC is the client's if known. Otherwise it is the gateway's, and
-/// the backend must be local, because peers would reject that address.
+/// Builds the SYN that makes a backend send a challenge ACK. Its source MAC is the client's if
+/// known. Otherwise it is the gateway's, and the backend must be local, because peers would reject
+/// that address.
 fn backend_syn(
     tables: &Tables,
     segment: SegmentId,
@@ -160,7 +165,8 @@ fn backend_syn(
     Some(Probe { segment, to: Some(Egress { port, segment }), frame })
 }
 
-/// Builds a TCP SYN without data. A SYN is used because stateful firewalls pass it mid-connection, but drop an out-of-window ACK.
+/// Builds a TCP SYN without data. A SYN is used because stateful firewalls pass it mid-connection,
+/// but drop an out-of-window ACK.
 fn build_syn(
     [source, destination]: [MacAddr; 2],
     [from, to]: [Socket; 2],

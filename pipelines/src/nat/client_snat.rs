@@ -1,8 +1,9 @@
-//! SNAT of external clients to the gateway's address (RFC 3022, 2.2). It applies to services with `masquerade`, and to clients whose
-//! address lies in the service's subnet, where replies would not reach them.
+//! SNAT of external clients to the gateway's address (RFC 3022, 2.2). It applies to services with
+//! `masquerade`, and to clients whose address lies in the service's subnet, where replies would not
+//! reach them.
 //!
-//! The backend's host applies it after DNAT. Its conntrack entry has the form of egress SNAT, with the client in the role of the endpoint
-//! and the backend in that of the external host.
+//! The backend's host applies it after DNAT. Its conntrack entry has the form of egress SNAT, with
+//! the client in the role of the endpoint and the backend in that of the external host.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -95,7 +96,8 @@ fn find_masqueraded(connections: &Table, connection: &Connection, now: Tick) -> 
     Some(connections.find_outbound(&lookup, SnatAddress::Own, now)?.connection.service)
 }
 
-/// The client's address and port as the backend sees them; `None` if the client needs SNAT and its SNAT entry no longer exists.
+/// The client's address and port as the backend sees them; `None` if the client needs SNAT and its
+/// SNAT entry no longer exists.
 pub(super) fn translated_source(
     tables: &Tables,
     connections: &Table,
@@ -110,7 +112,8 @@ pub(super) fn translated_source(
     }
 }
 
-/// Reverses client SNAT: the real client for the address and port `translated`; `None` if no SNAT applies.
+/// Reverses client SNAT: the real client for the address and port `translated`; `None` if no SNAT
+/// applies.
 #[inline(always)]
 pub(crate) fn original_client(
     state: &WorkerState,

@@ -24,12 +24,14 @@ pub(crate) struct Request<'q> {
     pub(crate) event: Event,
     /// The MAC address of the backend that another host has selected, if any.
     pub(crate) backend_mac: Option<MacAddr>,
-    /// The next hop towards an external client. It is stored in the conntrack entry, for the replies.
+    /// The next hop towards an external client. It is stored in the conntrack entry, for the
+    /// replies.
     pub(crate) next_hop: Option<MacAddr>,
 }
 
-/// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store for an eligible
-/// backend, and `None` for any other. The result is `None` if there is no service or no backend.
+/// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store
+/// for an eligible backend, and `None` for any other. The result is `None` if there is no service
+/// or no backend.
 #[inline(always)]
 pub(crate) fn find_or_create<'s>(
     state: &WorkerState,
@@ -39,8 +41,8 @@ pub(crate) fn find_or_create<'s>(
 ) -> Step<Option<Connection>> {
     let Request { lookup, event, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
-        // A SYN on an existing tuple keeps its backend only if that still accepts new connections. Otherwise retransmitted SYNs would keep
-        // a half-open connection on a dead backend forever.
+        // A SYN on an existing tuple keeps its backend only if that still accepts new connections.
+        // Otherwise retransmitted SYNs would keep a half-open connection on a dead backend forever.
         let reuses_entry = event != Event::Asked
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         reuses_entry || !entry.end()
@@ -62,8 +64,9 @@ pub(crate) fn find_or_create<'s>(
     }
 }
 
-/// Creates the entry of an established TCP connection, with the backend that the client's next segment would get. It does nothing unless
-/// the second of `ends`, the server, is the VIP and port of a service.
+/// Creates the entry of an established TCP connection, with the backend that the client's next
+/// segment would get. It does nothing unless the second of `ends`, the server, is the VIP and port
+/// of a service.
 pub fn track_open_connection(
     connections: &Table,
     services: &Services,
@@ -90,8 +93,8 @@ pub fn track_open_connection(
     connections.insert_established(&connection, now);
 }
 
-/// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at one backend, tries
-/// the next.
+/// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at
+/// one backend, tries the next.
 #[inline(never)]
 fn create_connection(
     state: &WorkerState,
@@ -103,7 +106,8 @@ fn create_connection(
         return Continue(None);
     };
     probe::refuse_new_entry()?;
-    // An open connection without an entry finds its backend again only among all backends. Any other one would reset it.
+    // An open connection without an entry finds its backend again only among all backends. Any
+    // other one would reset it.
     let is_mid_stream = protocol == protocol::TCP && event != Event::Asked;
     if is_mid_stream && backend_mac.is_none() && tables.is_incomplete(segment) {
         return Break(Verdict::Drop(drops::AWAITING_RECORDS));

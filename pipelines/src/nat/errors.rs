@@ -79,7 +79,8 @@ pub(crate) fn translate<T: Trace>(
     Continue(MacAddresses { destination: l2.destination.to_u64(), ..addresses })
 }
 
-/// Forwards an external ICMP error about a published port's reply to the backend that sent the reply.
+/// Forwards an external ICMP error about a published port's reply to the backend that sent the
+/// reply.
 #[cold]
 #[inline(never)]
 pub(crate) fn forward_external<T: Trace>(
@@ -122,7 +123,8 @@ pub(crate) fn forward_external<T: Trace>(
     Break(Verdict::Forward(Egress { port, segment }))
 }
 
-/// Forwards an ICMP error from a remote backend's host, which has already translated it, to the external client.
+/// Forwards an ICMP error from a remote backend's host, which has already translated it, to the
+/// external client.
 fn relay_to_client(
     state: &mut WorkerState,
     tables: &Tables,
@@ -137,7 +139,8 @@ fn relay_to_client(
     }
 }
 
-/// Translates a client's ICMP error about a service's reply, so that the backend recognises the quoted packet.
+/// Translates a client's ICMP error about a service's reply, so that the backend recognises the
+/// quoted packet.
 fn map_client_error(
     state: &WorkerState,
     from: &Origin<'_>,
@@ -152,7 +155,8 @@ fn map_client_error(
     Some((connection, outer, Ends { source: backend, destination }))
 }
 
-/// Translates an ICMP error about a DNATed request, so that it quotes the packet as the client sent it.
+/// Translates an ICMP error about a DNATed request, so that it quotes the packet as the client sent
+/// it.
 fn map_backend_error(
     state: &WorkerState,
     tables: &Tables,

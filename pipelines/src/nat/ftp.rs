@@ -1,8 +1,9 @@
 //! Passive FTP to a service whose port 21 is published (RFC 959, 4.1.2; RFC 2428, 3).
 //!
-//! The kernel translates the published port to the VIP, so its conntrack helper takes the VIP for the server. It ignores a reply that
-//! announces any other address, and sends the data connection to the VIP. This stage completes the translation: it announces the VIP, and
-//! passes that one port, for that one client, to the backend of the control connection.
+//! The kernel translates the published port to the VIP, so its conntrack helper takes the VIP for
+//! the server. It ignores a reply that announces any other address, and sends the data connection
+//! to the VIP. This stage completes the translation: it announces the VIP, and passes that one
+//! port, for that one client, to the backend of the control connection.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -34,7 +35,8 @@ const EXPECTATION_TIMEOUT: IdleTimeout = IdleTimeout::at_least(60);
 /// The length of a reply's code, with the space after it.
 const CODE_LEN: usize = 4;
 
-/// Reads a backend's packet for the client of a published port. The replies of a control connection are never offloaded.
+/// Reads a backend's packet for the client of a published port. The replies of a control connection
+/// are never offloaded.
 #[inline(always)]
 pub(super) fn inspect_reply(
     state: &WorkerState,
@@ -50,8 +52,8 @@ pub(super) fn inspect_reply(
     Continue(())
 }
 
-/// Translates the kernel's SYN of an expected data connection, and returns the frame's new MAC addresses. Later packets find its conntrack
-/// entry, like those of any connection to a VIP.
+/// Translates the kernel's SYN of an expected data connection, and returns the frame's new MAC
+/// addresses. Later packets find its conntrack entry, like those of any connection to a VIP.
 pub(crate) fn open_data_connection<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
@@ -134,7 +136,8 @@ fn announce_vip(reply: &mut [u8], backend: IpAddr, vip: IpAddr) -> Option<u16> {
     if line.starts_with(b"229 ") {
         return str::from_utf8(line.split(|byte| *byte == b'|').nth(3)?).ok()?.parse().ok();
     }
-    // The format of the text is not standardised, so clients search for its first digit (RFC 1123, 4.1.2.6).
+    // The format of the text is not standardised, so clients search for its first digit (RFC 1123,
+    // 4.1.2.6).
     let start = CODE_LEN + line.strip_prefix(b"227 ")?.iter().position(u8::is_ascii_digit)?;
     let fields = || line[start..].split(|byte| !byte.is_ascii_digit());
     let mut numbers = fields().map(|field| str::from_utf8(field).ok()?.parse::<u8>().ok());
@@ -150,7 +153,8 @@ fn announce_vip(reply: &mut [u8], backend: IpAddr, vip: IpAddr) -> Option<u16> {
     Some(port)
 }
 
-/// Replaces `h1,h2,h3,h4,`. The text before it is cut or padded, so that TCP's sequence numbers stay as they are.
+/// Replaces `h1,h2,h3,h4,`. The text before it is cut or padded, so that TCP's sequence numbers
+/// stay as they are.
 fn replace_address(reply: &mut [u8], old: Range<usize>, [a, b, c, d]: [u8; 4]) -> Option<()> {
     let mut text = std::io::Cursor::new([0; 17]);
     // Usually a parenthesis.

@@ -1,7 +1,8 @@
-//! The prefetch pass, for networks with services: loads conntrack entries into the CPU cache between parsing and forwarding.
+//! The prefetch pass, for networks with services: loads conntrack entries into the CPU cache
+//! between parsing and forwarding.
 //!
-//! In a large table a lookup costs two dependent cache misses. Issued for the whole batch at once, they overlap and are complete when
-//! forwarding begins.
+//! In a large table a lookup costs two dependent cache misses. Issued for the whole batch at once,
+//! they overlap and are complete when forwarding begins.
 
 use dataplane::memory::Packet;
 
@@ -29,7 +30,8 @@ pub fn prefetch(
     state.hints.extend(state.hashes.iter().map(|hash| connections.hint(*hash, state.tick)));
 }
 
-/// The conntrack key that NAT will look up first for a packet: that of a request if `is_request`, otherwise that of a reply.
+/// The conntrack key that NAT will look up first for a packet: that of a request if `is_request`,
+/// otherwise that of a reply.
 #[inline(always)]
 fn conntrack_key(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup> {
     let layers = &packet.layers;

@@ -68,7 +68,8 @@ pub fn enter<T: Trace>(
     }
 }
 
-/// Load-balances an external client's packet for a published port to a backend. The packet may come from the underlay or the kernel.
+/// Load-balances an external client's packet for a published port to a backend. The packet may come
+/// from the underlay or the kernel.
 #[inline(never)]
 pub(crate) fn load_balance<T: Trace>(
     state: &mut WorkerState,
@@ -142,8 +143,8 @@ pub(crate) fn load_balance<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether a backend's rules would take an external client for the endpoint that has its address. On the way to a network's own TAP, the
-/// kernel masquerades such a client instead.
+/// Whether a backend's rules would take an external client for the endpoint that has its address.
+/// On the way to a network's own TAP, the kernel masquerades such a client instead.
 #[inline(always)]
 fn claims_endpoint(tables: &Tables, from: &Origin<'_>, client: Neighbor) -> bool {
     let host_stack = tables.segment(client.segment).and_then(|row| row.host.as_ref());
@@ -153,8 +154,8 @@ fn claims_endpoint(tables: &Tables, from: &Origin<'_>, client: Neighbor) -> bool
         && tables.neighbors.find(client).is_some()
 }
 
-/// The network of a connection to a published port. A connection never changes its network: if the kernel has
-/// chosen one, the packet comes from there, and otherwise conntrack has it.
+/// The network of a connection to a published port. A connection never changes its network: if the
+/// kernel has chosen one, the packet comes from there, and otherwise conntrack has it.
 #[inline(always)]
 pub(super) fn network_of(
     state: &WorkerState,
@@ -181,7 +182,8 @@ pub(super) fn network_of(
     Some(segments.find(has_entry).unwrap_or(first))
 }
 
-/// Applies the first fragment's translation to a non-first fragment. A fragment without a recorded translation continues unchanged.
+/// Applies the first fragment's translation to a non-first fragment. A fragment without a recorded
+/// translation continues unchanged.
 #[cold]
 #[inline(never)]
 fn translate_later_fragment(
@@ -215,8 +217,8 @@ pub(crate) fn find_endpoint(tables: &Tables, neighbor: Neighbor) -> Option<(MacA
     Some((mac, tables.stations.find(Key::new(neighbor.segment, mac)?)?))
 }
 
-/// Handles a frame that a peer sends from [`RELAY_MAC`]: an external client's packet for a local backend, or a reply
-/// for a client that entered at this host.
+/// Handles a frame that a peer sends from [`RELAY_MAC`]: an external client's packet for a local
+/// backend, or a reply for a client that entered at this host.
 #[inline(never)]
 pub(crate) fn receive_relayed<T: Trace>(
     state: &mut WorkerState,
@@ -231,8 +233,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     if addresses.destination == RELAY_MAC.to_u64() {
         let lookup = flow.ct_key(from.segment, destination, Target::ToService(source));
         let Some(entry) = state.connections.find(&lookup, state.tick) else {
-            // The entry may just have been aborted here too. Still relay the RST, because the client may not answer this host's own reset
-            // probe.
+            // The entry may just have been aborted here too. Still relay the RST, because the
+            // client may not answer this host's own reset probe.
             let ended_entry = state.connections.find_ended(&lookup, state.tick);
             return match ended_entry.filter(|_| flow.tcp_flags & tcp::RST != 0) {
                 Some((connection, _)) => send_external(tables, from, connection.station, packet),
@@ -257,7 +259,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     );
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
-        // The entry may know of a new port before this host does. Unlike a rejection, a drop makes the client try again.
+        // The entry may know of a new port before this host does. Unlike a rejection, a drop makes
+        // the client try again.
         let is_opening = flow.protocol() != protocol::TCP || event == Event::Asked;
         if is_opening && services.published(frontend).is_none() {
             return Break(Verdict::Drop(drops::NO_BACKEND));
@@ -272,7 +275,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     Continue(MacAddresses { destination: connection.station.to_u64(), ..addresses })
 }
 
-/// Translates a backend's reply to an external client, and sends it towards the host that the client connected to.
+/// Translates a backend's reply to an external client, and sends it towards the host that the
+/// client connected to.
 pub(crate) fn translate_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -297,7 +301,8 @@ pub(crate) fn translate_reply<T: Trace>(
     send_on_path(tables, from, path, packet)
 }
 
-/// The egress and next-hop MAC address for a reply to an external client: a local port, or the tunnel to the host that it connected to.
+/// The egress and next-hop MAC address for a reply to an external client: a local port, or the
+/// tunnel to the host that it connected to.
 fn reply_path(
     tables: &Tables,
     from: &Origin<'_>,
@@ -319,7 +324,8 @@ fn reply_path(
             None => external_path(tables.published.as_ref()?.underlay, connection.station),
         };
     }
-    // Direct server return cannot reach a client that runs on the ingress host or came through that host's kernel.
+    // Direct server return cannot reach a client that runs on the ingress host or came through that
+    // host's kernel.
     let allows_dsr = client != entry && !is_alias(entry);
     let dsr_egress = tables.direct.as_ref().filter(|direct| direct.returns && allows_dsr);
     if let Some(direct) = dsr_egress
@@ -359,7 +365,8 @@ fn send_on_path(
     }
 }
 
-/// The link to the host's kernel, if a reply to next hop `mac` must use it: `mac` is the kernel's, or the underlay no longer uses AF_XDP.
+/// The link to the host's kernel, if a reply to next hop `mac` must use it: `mac` is the kernel's,
+/// or the underlay no longer uses AF_XDP.
 fn kernel_egress(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
     tables.exit.as_deref().filter(|exit| exit.next_hop == mac || tables.host.takes_all_replies)
 }

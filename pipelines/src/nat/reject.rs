@@ -18,8 +18,8 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::{Role, Tables};
 
-/// Answers a client's packet with a TCP RST or an ICMP port unreachable, within the network's rate limit. A RST gets
-/// no answer.
+/// Answers a client's packet with a TCP RST or an ICMP port unreachable, within the network's rate
+/// limit. A RST gets no answer.
 #[cold]
 #[inline(never)]
 pub(crate) fn reject_client<T: Trace>(
@@ -57,7 +57,8 @@ pub(crate) fn reject_client<T: Trace>(
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
-/// Answers the host's kernel with a TCP RST or ICMP port unreachable, for a packet to a port that has no service or backend.
+/// Answers the host's kernel with a TCP RST or ICMP port unreachable, for a packet to a port that
+/// has no service or backend.
 pub(crate) fn reject_unserved<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,

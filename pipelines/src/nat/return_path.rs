@@ -1,4 +1,5 @@
-//! Returns replies to the host whose kernel has sent or forwarded the request, where forwarding by address would not:
+//! Returns replies to the host whose kernel has sent or forwarded the request, where forwarding by
+//! address would not:
 //!
 //! | request | its reply would go | the entry is on |
 //! |---|---|---|
@@ -6,9 +7,9 @@
 //! | from a peer's kernel to a local endpoint | to this host, which has the same gateway address | the backend's host |
 //! | from this host's kernel, at the gateway's address and outside its ephemeral ports | to a peer or a health check with that port | this host |
 //!
-//! The backend sees the request's source address. The source port is mapped below the ephemeral ports, so the reply
-//! cannot be confused with one to a direct connection from that address. In the conntrack table it is an SNAT
-//! connection, with the backend as the external host.
+//! The backend sees the request's source address. The source port is mapped below the ephemeral
+//! ports, so the reply cannot be confused with one to a direct connection from that address. In the
+//! conntrack table it is an SNAT connection, with the backend as the external host.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -41,8 +42,9 @@ impl Entry {
         Some(Self::Peer(alias(tunnel.hops.first()?.destination().into(), true)))
     }
 
-    /// The client's address and port for the conntrack key. The gateway's address is the same on all hosts, so if a peer's kernel uses it,
-    /// a synthetic address that identifies the peer replaces it.
+    /// The client's address and port for the conntrack key. The gateway's address is the same on
+    /// all hosts, so if a peer's kernel uses it, a synthetic address that identifies the peer
+    /// replaces it.
     fn client_key(self, from: &Origin<'_>, source: Socket) -> Socket {
         match self {
             Self::Peer(peer)
@@ -55,8 +57,8 @@ impl Entry {
     }
 }
 
-/// Records the return path of a request, and maps its source port. Other protocols than TCP, UDP and ICMP echo pass
-/// unchanged.
+/// Records the return path of a request, and maps its source port. Other protocols than TCP, UDP
+/// and ICMP echo pass unchanged.
 #[inline(never)]
 pub(crate) fn track_request<T: Trace>(
     state: &mut WorkerState,
@@ -89,15 +91,17 @@ pub(crate) fn track_request<T: Trace>(
     Continue(())
 }
 
-/// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry. Masquerading with random ports (as in
-/// kube-proxy) can pick a port that is reserved for peers' connections or health checks. Replies of the host's UDP servers look like
-/// requests, so they match too, but keep their port.
+/// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry.
+/// Masquerading with random ports (as in kube-proxy) can pick a port that is reserved for peers'
+/// connections or health checks. Replies of the host's UDP servers look like requests, so they
+/// match too, but keep their port.
 pub(crate) fn source_port_may_clash(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> bool {
-    // The packet may be an ICMP error that quotes a tracked connection, so it needs a conntrack lookup.
+    // The packet may be an ICMP error that quotes a tracked connection, so it needs a conntrack
+    // lookup.
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
     let Ends { source, destination: remote } = flow.tuple;
     let protocol = flow.headers.protocol;

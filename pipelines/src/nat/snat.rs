@@ -1,6 +1,6 @@
-//! SNAT for endpoints that the host has no route to (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP). Their packets for
-//! external hosts go to the kernel by the shared link ([`KernelEgress`]), from heddle's address there. The kernel then
-//! masquerades them as it does those of other endpoints.
+//! SNAT for endpoints that the host has no route to (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP).
+//! Their packets for external hosts go to the kernel by the shared link ([`KernelEgress`]), from
+//! heddle's address there. The kernel then masquerades them as it does those of other endpoints.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -31,14 +31,16 @@ use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
 impl KernelEgress {
-    /// The egress port and MAC addresses for sending to the host's kernel over the link that all networks share.
+    /// The egress port and MAC addresses for sending to the host's kernel over the link that all
+    /// networks share.
     fn adjacency(&self) -> Adjacency {
         let egress = Egress { port: self.port, segment: self.segment };
         Adjacency { macs: [self.station, self.next_hop], egress, is_flooded: false }
     }
 }
 
-/// The flow of a packet that SNAT can translate. An echo's identifier serves as the requester's port.
+/// The flow of a packet that SNAT can translate. An echo's identifier serves as the requester's
+/// port.
 fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
     match headers.protocol {
         protocol::TCP | protocol::UDP => Flow::read(packet, headers),
@@ -128,7 +130,8 @@ pub fn leave<T: Trace>(
     }
 }
 
-/// Keeps applying SNAT to connections that began before the host had a route to the endpoint. Other packets continue.
+/// Keeps applying SNAT to connections that began before the host had a route to the endpoint. Other
+/// packets continue.
 #[inline(never)]
 pub(crate) fn snat_if_needed<T: Trace>(
     state: &mut WorkerState,
@@ -141,7 +144,8 @@ pub(crate) fn snat_if_needed<T: Trace>(
         SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, tuple, .. }, _) => {
             let Ends { source: endpoint, destination: remote } = tuple;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
-            // Send packets that a peer would mistake for this host's VXLAN to the SNAT path too, because it drops them.
+            // Send packets that a peer would mistake for this host's VXLAN to the SNAT path too,
+            // because it drops them.
             mimics_tunnel_packet(tables, protocol, remote)
                 || find_outbound(state, &lookup).is_some()
         }
@@ -207,7 +211,8 @@ pub(super) fn has_first_fragment(
     state.fragments.find(fragment_key_segment(from.segment), fragment, None, state.now).is_some()
 }
 
-/// Whether a packet is UDP to a peer's VXLAN port. After masquerading, the peer could not tell it from this host's tunnel traffic.
+/// Whether a packet is UDP to a peer's VXLAN port. After masquerading, the peer could not tell it
+/// from this host's tunnel traffic.
 fn mimics_tunnel_packet(tables: &Tables, protocol: u8, remote: Socket) -> bool {
     let peer = tables.peers.find(remote.address).filter(|_| protocol == protocol::UDP);
     peer.is_some_and(|peer| match &tables.port(peer).role {
@@ -229,14 +234,15 @@ fn match_outbound_error(
     Some((error, find_outbound(state, &lookup)?.connection))
 }
 
-/// Does nothing and is kept for compatibility: replies to SNAT connections arrive through the host's kernel, never by the underlay.
+/// Does nothing and is kept for compatibility: replies to SNAT connections arrive through the
+/// host's kernel, never by the underlay.
 #[doc(hidden)]
 pub fn enter<T: Trace>(_: &mut WorkerState, _: &Tables, _: &Origin<'_>, _: &mut Packet) -> Step {
     Continue(())
 }
 
-/// Reverses SNAT for an inbound packet, and forwards it to the endpoint. Packets without a connection continue to
-/// heddle itself.
+/// Reverses SNAT for an inbound packet, and forwards it to the endpoint. Packets without a
+/// connection continue to heddle itself.
 #[inline(never)]
 pub fn arrive<T: Trace>(
     state: &mut WorkerState,
@@ -286,8 +292,9 @@ pub fn arrive<T: Trace>(
     }
 }
 
-/// The egress port and MAC addresses that reach a connection's endpoint. If its learned MAC address has aged out, the frame is flooded. In
-/// a network without learning, an unknown MAC address means that the endpoint is gone.
+/// The egress port and MAC addresses that reach a connection's endpoint. If its learned MAC address
+/// has aged out, the frame is flooded. In a network without learning, an unknown MAC address means
+/// that the endpoint is gone.
 fn endpoint_adjacency<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -364,7 +371,8 @@ pub(super) fn apply_translation<T: Trace>(
     step
 }
 
-/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived yet, the fragment is held and retried.
+/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived
+/// yet, the fragment is held and retried.
 #[inline(never)]
 pub(super) fn translate_later_fragment(
     state: &mut WorkerState,
@@ -406,7 +414,8 @@ fn ethernet_header(packet: &Packet) -> Option<ethernet::Header> {
     ethernet::Header::ref_from_prefix(packet.data()).ok().map(|(l2, _)| *l2)
 }
 
-/// The segment ID that keys a network's SNAT fragments in the fragment table. It differs from the real ID, which DNAT fragments use.
+/// The segment ID that keys a network's SNAT fragments in the fragment table. It differs from the
+/// real ID, which DNAT fragments use.
 const fn fragment_key_segment(segment: SegmentId) -> SegmentId {
     SegmentId(!segment.0)
 }

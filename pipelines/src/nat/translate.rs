@@ -33,7 +33,8 @@ use crate::tables::maps::Neighbor;
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Identity, Role, Tables};
 
-/// Translates packets for a service, and its backends' replies. Returns the frame's new MAC addresses.
+/// Translates packets for a service, and its backends' replies. Returns the frame's new MAC
+/// addresses.
 #[inline(always)]
 pub fn translate<T: Trace>(
     state: &mut WorkerState,
@@ -156,8 +157,9 @@ fn translate_error_or_fragment<T: Trace>(
     step
 }
 
-/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived and `needs_nat` or `may_be_reply` is set,
-/// the fragment is held. On timeout it is dropped if `needs_nat` is set, and otherwise passes unchanged.
+/// Applies the first fragment's translation to a non-first fragment. If the first has not arrived
+/// and `needs_nat` or `may_be_reply` is set, the fragment is held. On timeout it is dropped if
+/// `needs_nat` is set, and otherwise passes unchanged.
 fn translate_later_fragment(
     state: &mut WorkerState,
     from: &Origin<'_>,
@@ -193,7 +195,8 @@ fn translate_later_fragment(
     Continue(MacAddresses { destination: translation.l2.destination.to_u64(), ..addresses })
 }
 
-/// Holds a packet for a later retry. A tunnelled packet's outer headers are restored from the headroom, since it is decapsulated again.
+/// Holds a packet for a later retry. A tunnelled packet's outer headers are restored from the
+/// headroom, since it is decapsulated again.
 fn hold_packet(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     if from.outer > 0 {
         if packet.push_front(from.outer.into()).is_none() {
@@ -219,22 +222,23 @@ fn translate_request<T: Trace>(
     let lookup = flow.ct_key(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.tcp_flags, true);
-    // A hairpin reply goes to the VIP at the client's source port. If a service covers that port, the reply could be mistaken for a
-    // request.
+    // A hairpin reply goes to the VIP at the client's source port. If a service covers that port,
+    // the reply could be mistaken for a request.
     let is_syn = flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_hairpin_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
     let find_service = || services.find(listener).filter(|_| !is_hairpin_reply());
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
     let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None };
     let connection = find_or_create(state, find_service, request, |backend| {
-        // Skip a backend that is the sender itself at another of its IP addresses: hairpin NAT works only if client and backend address
-        // match.
+        // Skip a backend that is the sender itself at another of its IP addresses: hairpin NAT
+        // works only if client and backend address match.
         let is_other_address =
             is_source_mac(backend.station) && backend.socket.address != client.address;
         (!is_other_address).then_some(backend.station)
     });
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
-    // An endpoint that keeps its address at a published port matches the entry of its own connection, which the kernel has to forward.
+    // An endpoint that keeps its address at a published port matches the entry of its own
+    // connection, which the kernel has to forward.
     let connection = connection.filter(|_| !tables.is_entry(destination.address));
     let Some(connection) = connection else {
         return translate_reply::<T>(state, tables, from, addresses, flow, packet);
@@ -253,8 +257,8 @@ fn translate_request<T: Trace>(
     Continue(MacAddresses { destination: mac.to_u64(), ..addresses })
 }
 
-/// Translates a backend's reply that is sent to the gateway, because the client is external, in another subnet, or
-/// the backend itself. Other packets for the gateway continue.
+/// Translates a backend's reply that is sent to the gateway, because the client is external, in
+/// another subnet, or the backend itself. Other packets for the gateway continue.
 #[inline(never)]
 fn translate_reply<T: Trace>(
     state: &mut WorkerState,
@@ -289,7 +293,8 @@ fn translate_reply<T: Trace>(
         }
         match entry {
             Some(entry) => entry.update(event, state.tick),
-            // The host stack sends a SYN-ACK in the backend's name to reset the client. Translate it although the entry has ended.
+            // The host stack sends a SYN-ACK in the backend's name to reset the client. Translate
+            // it although the entry has ended.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::reset_or_drop::<T>(state, from, &flow, packet)),
         }
@@ -313,14 +318,15 @@ fn translate_reply<T: Trace>(
     hairpin_to_sender(from, packet)
 }
 
-/// Whether a connection came from the host's kernel through the network's TAP, rather than through a published port. The caller has checked
-/// that the client is not an endpoint.
+/// Whether a connection came from the host's kernel through the network's TAP, rather than through
+/// a published port. The caller has checked that the client is not an endpoint.
 pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
     let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
 }
 
-/// Finds the hairpin connection (from a backend to itself through a VIP) to which this packet is a reply.
+/// Finds the hairpin connection (from a backend to itself through a VIP) to which this packet is a
+/// reply.
 #[inline(never)]
 fn find_hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
     let Ends { source: backend, destination } = flow.tuple;
@@ -337,8 +343,8 @@ fn hairpin_to_sender(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresse
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// NAT for packets bridged between endpoints. It un-DNATs backends' replies, and tracks direct connections to backends so that their tuples
-/// cannot clash with load-balanced ones.
+/// NAT for packets bridged between endpoints. It un-DNATs backends' replies, and tracks direct
+/// connections to backends so that their tuples cannot clash with load-balanced ones.
 #[inline(always)]
 fn translate_bridged<T: Trace>(
     state: &mut WorkerState,
@@ -371,14 +377,16 @@ fn translate_bridged<T: Trace>(
         return Continue(());
     }
     if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
-        // A direct connection may reuse the addresses and ports of a load-balanced connection that has ended.
+        // A direct connection may reuse the addresses and ports of a load-balanced connection that
+        // has ended.
         let reply_lookup = flow.ct_key(from.segment, source, Target::FromBackend(destination));
         state.connections.forget_ended(&reply_lookup, state.tick);
     } else if abort::ended_connection(state, from, &lookup).is_some() && !has_moved() {
         return Break(abort::reset_or_drop::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    // Do not track packets from peers, which track their own clients, or from the host stack, whose address no client has.
+    // Do not track packets from peers, which track their own clients, or from the host stack, whose
+    // address no client has.
     let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
     if is_client && services.has_backend(listener) {
         track_direct::<T>(state, tables, from, addresses, flow, packet)?;
@@ -394,7 +402,8 @@ pub(crate) fn is_remote(tables: &Tables, from: &Origin<'_>, mac: u64) -> bool {
     port.is_some_and(|port| matches!(tables.port(port).role, Role::Tunnel(_)))
 }
 
-/// Tracks a client's direct connection to a backend. If it cannot be tracked, the packet passes unchanged.
+/// Tracks a client's direct connection to a backend. If it cannot be tracked, the packet passes
+/// unchanged.
 #[inline(never)]
 fn track_direct<T: Trace>(
     state: &mut WorkerState,
@@ -441,7 +450,8 @@ fn track_direct<T: Trace>(
     Continue(())
 }
 
-/// Whether a packet for a backend, which has no entry, is another backend's TCP reply. Its client's host tracks that connection.
+/// Whether a packet for a backend, which has no entry, is another backend's TCP reply. Its client's
+/// host tracks that connection.
 fn is_reply_between_backends(from: &Origin<'_>, flow: &Flow) -> bool {
     let Ends { source, destination } = flow.tuple;
     let sender = Listener { protocol: flow.protocol(), socket: source };
@@ -451,7 +461,8 @@ fn is_reply_between_backends(from: &Origin<'_>, flow: &Flow) -> bool {
         && from.services.is_some_and(|services| services.has_backend(sender))
 }
 
-/// Rewrites a packet's addresses and ports, and saves the old headers so that an ICMP error can quote the original.
+/// Rewrites a packet's addresses and ports, and saves the old headers so that an ICMP error can
+/// quote the original.
 #[inline(always)]
 pub(crate) fn apply_translation<T: Trace>(
     state: &mut WorkerState,

@@ -1,10 +1,12 @@
-//! Load balancing of published ports whose traffic arrives through the host's kernel. The kernel DNATs it to the service's VIP and port,
-//! behind the network's TAP. If there is no VIP or no such TAP, the kernel keeps the port and uses a placeholder address behind the link
-//! that all networks share.
+//! Load balancing of published ports whose traffic arrives through the host's kernel. The kernel
+//! DNATs it to the service's VIP and port, behind the network's TAP. If there is no VIP or no such
+//! TAP, the kernel keeps the port and uses a placeholder address behind the link that all networks
+//! share.
 //!
-//! Every host has the same VIPs and placeholder addresses, so a remote backend's reply would not return to this host. The pipeline
-//! therefore rewrites that DNAT target to this host's [entry address](Entry::address) and the published port. A port that is published on
-//! [one host address](Frontend::slot) keeps its placeholder address, because its backends are on this host.
+//! Every host has the same VIPs and placeholder addresses, so a remote backend's reply would not
+//! return to this host. The pipeline therefore rewrites that DNAT target to this host's [entry
+//! address](Entry::address) and the published port. A port that is published on [one host
+//! address](Frontend::slot) keeps its placeholder address, because its backends are on this host.
 //!
 //! | | in the kernel | in the pipeline |
 //! |---|---|---|
@@ -36,7 +38,8 @@ use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 use crate::tables::snat::KernelEgress;
 
-/// Load-balances a packet that the kernel has DNATed to a published port's placeholder address. Other packets continue.
+/// Load-balances a packet that the kernel has DNATed to a published port's placeholder address.
+/// Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -63,7 +66,8 @@ pub fn enter<T: Trace>(
     }
 }
 
-/// Sends a packet for the VIP and port of a published service to its backend. Other packets continue.
+/// Sends a packet for the VIP and port of a published service to its backend. Other packets
+/// continue.
 #[inline(never)]
 pub(crate) fn balance_at_vip<T: Trace>(
     state: &mut WorkerState,
@@ -114,7 +118,8 @@ pub(crate) fn balance_at_vip<T: Trace>(
     Break(verdict)
 }
 
-/// Sends a published port's reply to the host's kernel, with its source rewritten to the service's VIP and port.
+/// Sends a published port's reply to the host's kernel, with its source rewritten to the service's
+/// VIP and port.
 pub(crate) fn reply_from_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
     let find_vip = |parsed: NatPacket| {
         let row = tables.segment(segment)?;
@@ -130,8 +135,8 @@ pub(crate) fn reply_from_vip(tables: &Tables, segment: SegmentId, packet: &mut P
     Verdict::Forward(Egress { port, segment })
 }
 
-/// Removes a published port's stale conntrack entry when the kernel starts to DNAT the same client directly to the container. Otherwise the
-/// entry would translate the new connection's replies.
+/// Removes a published port's stale conntrack entry when the kernel starts to DNAT the same client
+/// directly to the container. Otherwise the entry would translate the new connection's replies.
 pub(crate) fn end_superseded_connection(
     state: &WorkerState,
     tables: &Tables,
@@ -155,7 +160,8 @@ const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
     Socket { port: if old.port == 0 { 0 } else { new.port }, ..new }
 }
 
-/// Sends a published port's reply to the host's kernel over the TAP that all networks share. The kernel then reverses its DNAT.
+/// Sends a published port's reply to the host's kernel over the TAP that all networks share. The
+/// kernel then reverses its DNAT.
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(parsed) = NatPacket::of(packet) {
         let source_ip = parsed.reply_source().1.address;
@@ -188,7 +194,8 @@ impl NatPacket {
         }
     }
 
-    /// The protocol and destination of a request. For an ICMP error, they are taken from the quoted reply.
+    /// The protocol and destination of a request. For an ICMP error, they are taken from the quoted
+    /// reply.
     fn request_target(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.destination),
@@ -204,7 +211,8 @@ impl NatPacket {
         }
     }
 
-    /// The protocol and source of a reply. For an ICMP error, they are taken from the quoted request.
+    /// The protocol and source of a reply. For an ICMP error, they are taken from the quoted
+    /// request.
     fn reply_source(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.source),
@@ -222,7 +230,8 @@ impl NatPacket {
         self.change(|ends| Ends { source: Socket { address, ..ends.source }, ..ends }, packet);
     }
 
-    /// Rewrites the packet's addresses and ports with the given function. An ICMP error's quoted packet gets the reverse change.
+    /// Rewrites the packet's addresses and ports with the given function. An ICMP error's quoted
+    /// packet gets the reverse change.
     fn change(self, change: impl Fn(Ends) -> Ends, packet: &mut Packet) {
         match self {
             Self::Packet(_, ends) if change(ends) == ends => {}

@@ -28,7 +28,8 @@ pub enum Event {
     Received,
     /// The frame was received, and the pipeline dropped it.
     Dropped(Reason),
-    /// The frame, or a copy or segment of it, was dropped on egress. It also has a `Received` record.
+    /// The frame, or a copy or segment of it, was dropped on egress. It also has a `Received`
+    /// record.
     Lost(Reason),
     /// The frame was transmitted.
     Sent,
@@ -69,8 +70,8 @@ pub struct Recorder {
     records: Producer<Record>,
     bytes: Producer<u8>,
     missed_by_port: Arc<[Counter]>,
-    /// The record of the frame being processed, until its verdict is known. Its bytes are already in the ring, since the pipeline may
-    /// modify them.
+    /// The record of the frame being processed, until its verdict is known. Its bytes are already
+    /// in the ring, since the pipeline may modify them.
     current: Option<Record>,
     /// Whether the frame was just decrypted, and will enter the pipeline again.
     is_decrypted: bool,
@@ -90,8 +91,8 @@ const BYTES_PER_RECORD: usize = 128;
 const PORT_COUNT: usize = 1 << 16;
 
 impl CaptureSpec {
-    /// Creates a recorder and its reading end. The rings hold `bytes` bytes of frames, and a record for every 128 of
-    /// them.
+    /// Creates a recorder and its reading end. The rings hold `bytes` bytes of frames, and a record
+    /// for every 128 of them.
     pub fn recorder(self, bytes: usize) -> (Recorder, Recording) {
         let records = ring(bytes / BYTES_PER_RECORD, BLANK_RECORD);
         let bytes = ring(bytes, 0);
@@ -124,7 +125,8 @@ impl Recorder {
         }
     }
 
-    /// Notes that the packet was decrypted. The capture shows the ESP packet, and then the inner frame.
+    /// Notes that the packet was decrypted. The capture shows the ESP packet, and then the inner
+    /// frame.
     pub fn opened(&mut self) {
         self.is_decrypted = true;
     }
@@ -182,7 +184,8 @@ impl Recorder {
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 
-    /// Appends a record. This cannot fail, because free space was checked when the frame's bytes were copied.
+    /// Appends a record. This cannot fail, because free space was checked when the frame's bytes
+    /// were copied.
     fn push(&mut self, record: Record) {
         let result = self.records.push(record);
         debug_assert!(result.is_ok(), "bytes without a record");

@@ -31,8 +31,8 @@ impl Filter {
     pub const ANY: Self =
         Self { port: None, mac: None, kind: None, protocol: None, host: None, l4_port: None };
 
-    /// Whether a parsed packet matches, by its inner frame or by its outer headers. For a packet that still has outer
-    /// headers, `from` is the peer's port.
+    /// Whether a parsed packet matches, by its inner frame or by its outer headers. For a packet
+    /// that still has outer headers, `from` is the peer's port.
     pub fn matches(&self, packet: &Packet, from: PortId) -> bool {
         let Packet { in_port, layers, .. } = packet;
         let inner = packet.data().get(usize::from(layers.outer)..).unwrap_or_default();
@@ -42,7 +42,8 @@ impl Filter {
                 || layers.outer > 0 && is_match(packet.data(), parse(packet.data())))
     }
 
-    /// Parses a frame outside the pipeline, and returns its layers if it matches. The port condition is ignored.
+    /// Parses a frame outside the pipeline, and returns its layers if it matches. The port
+    /// condition is ignored.
     pub fn pick(&self, frame: &[u8]) -> Option<Layers> {
         let layers = parse(frame);
         self.matches_frame(&Frame { bytes: frame, layers }).then_some(layers)

@@ -41,7 +41,8 @@ impl Observers {
         self.teller.iter_mut().for_each(Tracer::pause);
     }
 
-    /// Reports a packet as it enters the pipeline. `from` is its ingress port, or the sending peer's port if it arrived by the underlay.
+    /// Reports a packet as it enters the pipeline. `from` is its ingress port, or the sending
+    /// peer's port if it arrived by the underlay.
     pub fn enter(&mut self, packet: &Packet, from: PortId, now: Nanos) {
         if let Some(tracer) = &mut self.teller {
             tracer.enter(packet, from, now);
@@ -51,7 +52,8 @@ impl Observers {
         }
     }
 
-    /// Reports that the current packet was decrypted with this peer's SA. It then enters the pipeline again.
+    /// Reports that the current packet was decrypted with this peer's SA. It then enters the
+    /// pipeline again.
     pub fn opened(&mut self, peer: PortId) {
         self.trace(|| TraceEvent::Opened(peer));
         if let Some(recorder) = &mut self.recorder {
@@ -96,7 +98,8 @@ impl Observers {
         });
         if let Some(recorder) = &mut self.recorder {
             match step {
-                // Nothing to record: encapsulation has already captured both the inner and the outer frame.
+                // Nothing to record: encapsulation has already captured both the inner and the
+                // outer frame.
                 Continue(()) if packet.layers.outer > 0 => {}
                 Continue(()) => recorder.sent(egress.port, packet, now),
                 Break(Verdict::Drop(reason)) => recorder.lost(reason, packet, now),

@@ -37,7 +37,8 @@ pub enum TraceEvent {
         /// The VLAN's segment on this port.
         segment: SegmentId,
     },
-    /// The packet was decrypted with this peer's SA. The cleartext packet enters the pipeline again.
+    /// The packet was decrypted with this peer's SA. The cleartext packet enters the pipeline
+    /// again.
     Opened(PortId),
     /// The outer headers have selected the peer and the segment, and were removed.
     Decapsulated {
@@ -138,7 +139,8 @@ pub enum TraceEvent {
     Refused(Egress, Verdict),
 }
 
-/// The number of leading frame bytes in [`TraceEvent::Entered`]: enough for Ethernet, a VLAN tag, IPv6 and TCP.
+/// The number of leading frame bytes in [`TraceEvent::Entered`]: enough for Ethernet, a VLAN tag,
+/// IPv6 and TCP.
 pub const HEAD: usize = 80;
 
 /// Records the trace events of one worker.
@@ -169,8 +171,8 @@ impl Tracer {
         self.is_tracing = false;
     }
 
-    /// Starts the trace of a packet whose origin is the port `from`. For a tunnelled packet it shows the inner frame,
-    /// and decapsulation as a step.
+    /// Starts the trace of a packet whose origin is the port `from`. For a tunnelled packet it
+    /// shows the inner frame, and decapsulation as a step.
     pub fn enter(&mut self, packet: &Packet, from: PortId, at: Nanos) {
         self.is_tracing = self.filter.matches(packet, from);
         let mut header_bytes = [0; HEAD];
@@ -189,7 +191,8 @@ impl Tracer {
 
     /// Pushes an event, if the current packet is traced.
     pub fn trace(&mut self, event: TraceEvent) {
-        // After a lost event, stop tracing the packet: its remaining events could be attributed to another one.
+        // After a lost event, stop tracing the packet: its remaining events could be attributed to
+        // another one.
         self.is_tracing = self.is_tracing && self.ring.push(event).is_ok();
     }
 }

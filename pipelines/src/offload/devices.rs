@@ -18,7 +18,8 @@ use crate::tables::fdb::Key;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Features, Role, Tables};
 
-/// A kernel network device with a tc offload program. For the underlay port it is one VXLAN device for all peers.
+/// A kernel network device with a tc offload program. For the underlay port it is one VXLAN device
+/// for all peers.
 #[derive(Debug, Clone)]
 pub struct Device {
     /// The device's port.
@@ -61,8 +62,9 @@ pub enum Obstacle {
     Encrypted,
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
-    /// The sender has an ACL, and the flow leads to the host or a NIC. A malicious checksum offset could make the host or NIC overwrite a
-    /// port number after the ACL check, and tc programs cannot detect that on this kernel.
+    /// The sender has an ACL, and the flow leads to the host or a NIC. A malicious checksum offset
+    /// could make the host or NIC overwrite a port number after the ACL check, and tc programs
+    /// cannot detect that on this kernel.
     PolicyToOutside,
 }
 
@@ -84,7 +86,8 @@ impl Devices {
         Self { rows, by_id, slots, total_slots: AtomicUsize::new(0), validates_checksums: false }
     }
 
-    /// Sets whether the devices' tc programs [validate checksums](dataplane::flows::Programs::validates_checksums).
+    /// Sets whether the devices' tc programs [validate
+    /// checksums](dataplane::flows::Programs::validates_checksums).
     #[must_use]
     pub fn with_checksum_validation(self, validates_checksums: bool) -> Self {
         Self { validates_checksums, ..self }
@@ -159,11 +162,13 @@ impl Devices {
         }
     }
 
-    /// Whether the flow of a packet that arrives with `ingress` and leaves as `frame` can be offloaded.
+    /// Whether the flow of a packet that arrives with `ingress` and leaves as `frame` can be
+    /// offloaded.
     ///
-    /// In addition to the paths of [`Self::check_path`], this allows a local endpoint's connection that the host's kernel has DNATed to a
-    /// remote endpoint. The kernel's own connections stay [relayed](Obstacle::Relayed), because their replies go to [`RELAY_MAC`], so one
-    /// direction's flow cannot be derived from the other's.
+    /// In addition to the paths of [`Self::check_path`], this allows a local endpoint's connection
+    /// that the host's kernel has DNATed to a remote endpoint. The kernel's own connections stay
+    /// [relayed](Obstacle::Relayed), because their replies go to [`RELAY_MAC`], so one direction's
+    /// flow cannot be derived from the other's.
     pub(super) fn can_offload(
         &self,
         tables: &Tables,
@@ -204,7 +209,8 @@ impl Devices {
         Some(Segment { fields: inner.fields.through(outer.source.into(), outer.vni), ..inner })
     }
 
-    /// Parses an outgoing frame, before encapsulation, into the header fields that a tc program would have to produce for this egress.
+    /// Parses an outgoing frame, before encapsulation, into the header fields that a tc program
+    /// would have to produce for this egress.
     pub(super) fn parse_egress(
         &self,
         tables: &Tables,
@@ -238,7 +244,8 @@ impl Devices {
         }
     }
 
-    /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to a Linux bridge does.
+    /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to
+    /// a Linux bridge does.
     pub(super) fn learns_macs(&self, tables: &Tables, end: &Fields) -> bool {
         match self.find(end.device).map(|device| tables.port(device.port)) {
             Some(port) => port.learns && !port.bars.has(Features::GUEST),
@@ -251,7 +258,8 @@ impl Devices {
         self.index_by_id(id).map(|index| &self.rows[index])
     }
 
-    /// Whether a port may install another flow. It may use at most half as many slots as are free, so that no port can starve the others.
+    /// Whether a port may install another flow. It may use at most half as many slots as are free,
+    /// so that no port can starve the others.
     pub(super) fn has_free_slot(&self, port: PortId) -> bool {
         let free = SLOTS.saturating_sub(self.total_slots.load(Relaxed));
         self.index_by_port(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
@@ -286,8 +294,8 @@ impl Devices {
     }
 }
 
-/// Whether a MAC address was learned on a guest's port or a tunnel. Its flows stay with the workers, so that a failover takes effect
-/// with the next frame.
+/// Whether a MAC address was learned on a guest's port or a tunnel. Its flows stay with the
+/// workers, so that a failover takes effect with the next frame.
 fn can_move(tables: &Tables, (port, segment): (PortId, SegmentId), mac: MacAddr) -> bool {
     let row = tables.port(port);
     let Some(network) = tables.segment(segment) else { return false };

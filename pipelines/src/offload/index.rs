@@ -1,6 +1,8 @@
-//! The control thread's metadata for each slot of the kernel flow table, with which a sweep skips idle flows without reading them.
+//! The control thread's metadata for each slot of the kernel flow table, with which a sweep skips
+//! idle flows without reading them.
 //!
-//! Only the sweeper frees slots, so a slot's metadata stays valid until the sweeper itself frees it.
+//! Only the sweeper frees slots, so a slot's metadata stays valid until the sweeper itself frees
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use super::neighbors::{self, NeighborUsers};
 use super::scope::{Dependencies, KEY_HASHES, Scope, dependencies};
 use crate::tables::Tables;
 
-/// Per-slot metadata of offloaded flows. The vectors are lazily zeroed, so only the slots in use take memory.
+/// Per-slot metadata of offloaded flows. The vectors are lazily zeroed, so only the slots in use
+/// take memory.
 pub(super) struct Index {
     table: Arc<Table>,
     is_recorded: Vec<bool>,
@@ -44,7 +47,8 @@ impl Index {
         self.is_recorded[entry.index()]
     }
 
-    /// Records a new flow, or updates the table keys that a known flow depends on after a configuration change.
+    /// Records a new flow, or updates the table keys that a known flow depends on after a
+    /// configuration change.
     pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
         let slot = entry.index();
         let decision = entry.decision();
@@ -86,7 +90,8 @@ impl Index {
         }
     }
 
-    /// Whether a table change can affect any recorded flow. If not, their dependencies need not be read.
+    /// Whether a table change can affect any recorded flow. If not, their dependencies need not be
+    /// read.
     pub(super) fn has_flows_in(&self, scope: &Scope) -> bool {
         scope.includes_any(|hash| self.key_counts[hash] > 0)
     }

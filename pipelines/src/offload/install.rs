@@ -1,4 +1,5 @@
-//! A worker's part of flow offload: installs flows for the packets that missed the kernel's flow table.
+//! A worker's part of flow offload: installs flows for the packets that missed the kernel's flow
+//! table.
 
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{Break, Continue};
@@ -27,7 +28,8 @@ use crate::{cache, walk};
 #[derive(Clone, Copy)]
 pub(crate) struct Miss {
     segment: Segment,
-    /// Whether its flow had no offloadable decision before it, as when it needs a new conntrack entry.
+    /// Whether its flow had no offloadable decision before it, as when it needs a new conntrack
+    /// entry.
     is_first: bool,
 }
 
@@ -36,12 +38,14 @@ pub struct Installer {
     table: Arc<Table>,
     devices: Arc<Devices>,
     prober: Prober,
-    /// The flow hashes of packets that missed the kernel's flow table and that this worker has not yet transmitted.
+    /// The flow hashes of packets that missed the kernel's flow table and that this worker has not
+    /// yet transmitted.
     unsent_packets: Vec<FlowHash>,
-    /// Whether a reply flow was installed for a SYN since the last [`Installer::take_bypassed_reply`].
+    /// Whether a reply flow was installed for a SYN since the last
+    /// [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
-    /// The conntrack [generation](crate::tables::conntrack::Table::revocation_generation) at the last revocation of port-wildcard
-    /// flows.
+    /// The conntrack [generation](crate::tables::conntrack::Table::revocation_generation) at the
+    /// last revocation of port-wildcard flows.
     revocation_generation: u64,
     /// Whether this worker traces or captures packets.
     is_observing: bool,
@@ -71,8 +75,9 @@ impl Installer {
         self.devices.of(port).is_some()
     }
 
-    /// Accepts the fast path's verdicts for the leading packets that cannot be offloaded, and returns their count. The other packets need
-    /// the slow path, which installs their flows. The accepted packets' replies are not offloaded either, so conntrack needs no sync.
+    /// Accepts the fast path's verdicts for the leading packets that cannot be offloaded, and
+    /// returns their count. The other packets need the slow path, which installs their flows. The
+    /// accepted packets' replies are not offloaded either, so conntrack needs no sync.
     #[inline(never)]
     pub(crate) fn accept_fast_path(
         &mut self,
@@ -96,8 +101,8 @@ impl Installer {
         kept_count
     }
 
-    /// Computes verdicts for cleartext packets from a port with offload. Packets are processed one by one, so that conntrack sees TCP flags
-    /// in order.
+    /// Computes verdicts for cleartext packets from a port with offload. Packets are processed one
+    /// by one, so that conntrack sees TCP flags in order.
     #[inline(never)]
     pub(crate) fn decide_misses(
         &mut self,
@@ -115,8 +120,8 @@ impl Installer {
         }
     }
 
-    /// Passes a packet that missed the kernel's flow table through the pipeline. Clears `missed` if there is no flow to install or to
-    /// revoke.
+    /// Passes a packet that missed the kernel's flow table through the pipeline. Clears `missed` if
+    /// there is no flow to install or to revoke.
     #[inline(always)]
     fn process_miss(
         &mut self,
@@ -128,8 +133,9 @@ impl Installer {
         let (from, addresses) = classify_one(state, tables, packet);
         walk::find_network::<Untraced>(state, tables, &from, addresses, packet)?;
         let is_cached = cache::should_use_cache(state, &from, 1);
-        // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must take the slow path, which installs the
-        // flow. The reply flows were already checked when the decision was cached.
+        // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must
+        // take the slow path, which installs the flow. The reply flows were already checked when
+        // the decision was cached.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
         if is_cached
             && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)
@@ -149,8 +155,8 @@ impl Installer {
         }
     }
 
-    /// Syncs conntrack with the offloaded flows of a traced or captured packet. Returns the packet's flow key, if it missed the kernel's
-    /// flow table.
+    /// Syncs conntrack with the offloaded flows of a traced or captured packet. Returns the
+    /// packet's flow key, if it missed the kernel's flow table.
     pub(crate) fn sync_before_trace(
         &mut self,
         state: &mut WorkerState,
@@ -168,7 +174,8 @@ impl Installer {
         Some(Miss { segment, is_first: false })
     }
 
-    /// Syncs conntrack with the offloaded flows of a missed packet's connection, and revokes those flows if the packet makes them stale.
+    /// Syncs conntrack with the offloaded flows of a missed packet's connection, and revokes those
+    /// flows if the packet makes them stale.
     #[inline(never)]
     fn sync_conntrack(&mut self, state: &mut WorkerState, tables: &Tables, miss: &mut Miss) {
         let Segment { fields, tcp_flags, .. } = miss.segment;
@@ -181,7 +188,8 @@ impl Installer {
         let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
         let reverse_flow = result.and_then(|result| self.table.find_connection(&result.reversed()));
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
-        // A flow that waits for the first SYN-ACK is stale too, since this packet may change the handshake's state.
+        // A flow that waits for the first SYN-ACK is stale too, since this packet may change the
+        // handshake's state.
         let is_outdated = |entry: &Entry<'_>| ends_connection || entry.awaits_syn_ack();
         let is_replaced =
             |entry: &Entry<'_>| is_outdated(entry) || entry.decision().matched != fields;
@@ -200,7 +208,8 @@ impl Installer {
         }
     }
 
-    /// Installs the flow of a packet that missed the kernel's flow table, once the pipeline has forwarded it.
+    /// Installs the flow of a packet that missed the kernel's flow table, once the pipeline has
+    /// forwarded it.
     #[inline(never)]
     pub(crate) fn install_after_miss(
         &mut self,
@@ -223,7 +232,8 @@ impl Installer {
         }
     }
 
-    /// Records a packet that missed the kernel's flow table as in flight, until it is [flushed](Self::mark_flushed).
+    /// Records a packet that missed the kernel's flow table as in flight, until it is
+    /// [flushed](Self::mark_flushed).
     #[inline(always)]
     fn record_unsent_packet(&mut self, fields: &Fields) -> FlowHash {
         if self.unsent_packets.len() == BATCH {
@@ -234,7 +244,8 @@ impl Installer {
         hash
     }
 
-    /// Reports the missed packets as transmitted, so that the tc programs can forward their flows without reordering.
+    /// Reports the missed packets as transmitted, so that the tc programs can forward their flows
+    /// without reordering.
     #[inline(never)]
     pub(crate) fn mark_flushed(&mut self) {
         for hash in self.unsent_packets.drain(..) {
@@ -246,8 +257,8 @@ impl Installer {
         std::mem::take(&mut self.has_bypassed_reply)
     }
 
-    /// Revokes the port-wildcard flows that would match the replies of a newly tracked connection. Call it before that connection's first
-    /// packet is sent.
+    /// Revokes the port-wildcard flows that would match the replies of a newly tracked connection.
+    /// Call it before that connection's first packet is sent.
     #[inline(always)]
     pub(crate) fn revoke_if_newly_tracked(&mut self, state: &WorkerState) {
         let generation = state.connections.revocation_generation();
@@ -277,7 +288,8 @@ impl Installer {
         }
     }
 
-    /// Keeps the sweeper from installing service flows while this worker traces or captures packets.
+    /// Keeps the sweeper from installing service flows while this worker traces or captures
+    /// packets.
     pub(crate) fn set_observing(&mut self, is_observing: bool) {
         if std::mem::replace(&mut self.is_observing, is_observing) != is_observing {
             self.table.count_tracer(is_observing);
@@ -298,7 +310,8 @@ impl Installer {
         }
     }
 
-    /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They are left over from another connection.
+    /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They
+    /// are left over from another connection.
     fn revoke_replies(&self, tables: &Tables, miss: &Miss, egress: Egress, packet: &Packet) {
         let ingress = miss.segment.fields;
         let egress_flow = self.devices.parse_egress(tables, egress, packet.data());
@@ -315,7 +328,8 @@ impl Installer {
                 retire_as_stale(reply_flow);
             }
         }
-        // A stale port-wildcard flow may also match the replies, if the endpoint has become a backend since the last revalidation.
+        // A stale port-wildcard flow may also match the replies, if the endpoint has become a
+        // backend since the last revalidation.
         if let Some(wildcard_flow) = self.table.get(&sent.any_ports().reversed())
             && conflicts(&wildcard_flow, ingress.any_ports())
         {
@@ -323,7 +337,8 @@ impl Installer {
         }
     }
 
-    /// Derives a flow's decision by passing a synthetic packet through the pipeline, and installs it if there is room.
+    /// Derives a flow's decision by passing a synthetic packet through the pipeline, and installs
+    /// it if there is room.
     fn install(&mut self, state: &mut WorkerState, tables: &Tables, miss: &Miss) {
         let Segment { fields, tcp_flags, .. } = miss.segment;
         let devices = &*self.devices;
@@ -331,18 +346,21 @@ impl Installer {
         let Some(decision) = self.prober.decide_flow(state, tables, devices, fields) else {
             return;
         };
-        // Do not offload a reset connection: if the RST was forged, a worker must see the next packet to reopen the conntrack entry.
+        // Do not offload a reset connection: if the RST was forged, a worker must see the next
+        // packet to reopen the conntrack entry.
         if probe::saw_closed() || is_observed(state, tables, devices, &decision) {
             return;
         }
-        // Revoke any old reply flow, so that a worker sees the new connection's first reply. Recorded TCP events have no order.
+        // Revoke any old reply flow, so that a worker sees the new connection's first reply.
+        // Recorded TCP events have no order.
         if miss.is_first
             && let Some(reply_flow) = self.table.find_connection(&decision.result.reversed())
         {
             retire_as_stale(reply_flow);
         }
-        // No packet follows a SYN until it is delivered, so its flow can be enabled at once without reordering. A port-wildcard flow must
-        // wait, since other connections may have packets queued.
+        // No packet follows a SYN until it is delivered, so its flow can be enabled at once without
+        // reordering. A port-wildcard flow must wait, since other connections may have packets
+        // queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
         if !self.table.insert(&decision, admission, TRACKED) {
@@ -368,8 +386,8 @@ impl Installer {
         let Some(decision) = self.prober.decide_reply(state, tables, devices, fields) else {
             return;
         };
-        // Offload the reply only if it mirrors the request, because a worker later finds the request's flow by reversing the reply's
-        // headers.
+        // Offload the reply only if it mirrors the request, because a worker later finds the
+        // request's flow by reversing the reply's headers.
         let is_symmetric = decision.result.reversed() == request.matched.without_dscp();
         if !is_symmetric || is_observed(state, tables, devices, &decision) {
             return;

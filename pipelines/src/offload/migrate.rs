@@ -1,5 +1,6 @@
-//! Migrates offloaded flows at an upgrade from release 713f164. That release does not hand over its conntrack table, so the connections are
-//! rebuilt from the flows. Load-balancing them again might choose another backend.
+//! Migrates offloaded flows at an upgrade from release 713f164. That release does not hand over its
+//! conntrack table, so the connections are rebuilt from the flows. Load-balancing them again might
+//! choose another backend.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,7 +15,8 @@ use crate::tables::conntrack::{self, Connection};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
-/// Revokes inherited template flows and service flows, and creates conntrack entries for the old release's other flows.
+/// Revokes inherited template flows and service flows, and creates conntrack entries for the old
+/// release's other flows.
 pub(super) fn adopt(
     table: &Table,
     connections: &conntrack::Table,
@@ -28,8 +30,8 @@ pub(super) fn adopt(
     }
 }
 
-/// Revokes template flows, and creates conntrack entries for the other flows of release 713f164. That release can still resume
-/// afterwards, since it installs templates again.
+/// Revokes template flows, and creates conntrack entries for the other flows of release 713f164.
+/// That release can still resume afterwards, since it installs templates again.
 pub fn rebuild_connections(
     table: &Table,
     connections: &conntrack::Table,
@@ -68,7 +70,8 @@ fn rebuild_lb_connection(
     let protocol = matched.protocol;
     let (frontend, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.mac_addresses()[1]),
-        // The flow belongs to a published port whose traffic arrives through the host's kernel: see `nat::via_kernel`.
+        // The flow belongs to a published port whose traffic arrives through the host's kernel: see
+        // `nat::via_kernel`.
         Some(slot) => {
             if slot == 0 {
                 service.address = tables.host.entry_for(service.address)?.address;

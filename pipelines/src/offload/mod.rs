@@ -1,20 +1,25 @@
-//! Flow offload: derives the forwarding [`Decision`]s that tc programs apply in the kernel, and keeps them valid.
+//! Flow offload: derives the forwarding [`Decision`]s that tc programs apply in the kernel, and
+//! keeps them valid.
 //!
-//! The stages have no code for offload. A *probe* sends a synthetic packet of a flow through the pipeline, and what has changed in its
-//! headers is the decision. A probe never creates a conntrack entry: a flow that lacks one stays with the workers.
+//! The stages have no code for offload. A *probe* sends a synthetic packet of a flow through the
+//! pipeline, and what has changed in its headers is the decision. A probe never creates a conntrack
+//! entry: a flow that lacks one stays with the workers.
 //!
 //! - A worker probes the flow of a packet that the kernel has missed, and installs the result
 //!   ([`Installer`]).
-//! - The control thread probes the flows in a change's [`Scope`] again, and revokes those that the new tables
-//!   decide differently ([`Sweeper`]).
-//! - The programs record the [`Events`] of a connection's flow, which a probe *replays* to conntrack. The
-//!   sweeper does that regularly, and a worker before it processes another packet of the connection. SYNs and
-//!   resets go to a worker, so the order of the recorded events does not matter. The exception is a connection's first
-//!   SYN-ACK, which is replayed before the client's events.
-//! - The sweeper derives flows for all TCP connections of a client to a service from those of single connections (`services`). They need
-//!   no replay, since the programs update conntrack for them.
-//! - Flows go on while the daemon is down. The programs then answer their senders' ARP and neighbour discovery (`neighbors`), and their
-//!   conntrack entries are refreshed when it returns ([`Outage`]).
+//! - The control thread probes the flows in a change's [`Scope`] again, and revokes those that the
+//!   new tables decide differently ([`Sweeper`]).
+//! - The programs record the [`Events`] of a connection's flow, which a probe *replays* to
+//!   conntrack. The sweeper does that regularly, and a worker before it processes another packet of
+//!   the connection. SYNs and resets go to a worker, so the order of the recorded events does not
+//!   matter. The exception is a connection's first SYN-ACK, which is replayed before the client's
+//!   events.
+//! - The sweeper derives flows for all TCP connections of a client to a service from those of
+//!   single connections (`services`). They need no replay, since the programs update conntrack for
+//!   them.
+//! - Flows go on while the daemon is down. The programs then answer their senders' ARP and
+//!   neighbour discovery (`neighbors`), and their conntrack entries are refreshed when it returns
+//!   ([`Outage`]).
 //!
 //! [`Decision`]: dataplane::flows::Decision
 //! [`Events`]: dataplane::flows::Events
@@ -39,14 +44,17 @@ pub use probe::Prober;
 pub use scope::Scope;
 pub use sweep::Sweeper;
 
-/// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). The values 2, 8 and 16 are reserved, since release 713f164 used
-/// them.
+/// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). The values 2, 8 and 16 are
+/// reserved, since release 713f164 used them.
 mod flags {
-    /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since seen a newer packet.
+    /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since
+    /// seen a newer packet.
     pub(super) const STALE_EVENTS: u64 = 1;
     pub(super) const SWEPT_AS_RETIRED: u64 = 4;
-    /// The flow's connection was already in conntrack when the flow was installed, so an upgrade need not rebuild it.
+    /// The flow's connection was already in conntrack when the flow was installed, so an upgrade
+    /// need not rebuild it.
     pub(super) const TRACKED: u64 = 32;
-    /// The service flow matches ephemeral client ports even if backends have them. `dataplane/xdp/services.h` reads this flag.
+    /// The service flow matches ephemeral client ports even if backends have them.
+    /// `dataplane/xdp/services.h` reads this flag.
     pub(super) const EPHEMERAL_CLIENTS: u64 = 64;
 }

@@ -1,5 +1,6 @@
-//! The [neighbour entries](dataplane::flows::NeighborTable) that a flow needs while the daemon is down. A worker adds them with the flow,
-//! and the sweeper removes them with the last flow that needs them.
+//! The [neighbour entries](dataplane::flows::NeighborTable) that a flow needs while the daemon is
+//! down. A worker adds them with the flow, and the sweeper removes them with the last flow that
+//! needs them.
 
 use dataplane::flows::{Decision, Fields, Neighbor, NeighborTable, SLOTS};
 
@@ -8,7 +9,8 @@ use crate::tables::Tables;
 
 const ENTRIES_PER_FLOW: usize = 4;
 
-/// Counts the recorded flows that need each entry. The vectors are lazily zeroed, so only the slots in use take memory.
+/// Counts the recorded flows that need each entry. The vectors are lazily zeroed, so only the slots
+/// in use take memory.
 pub(super) struct NeighborUsers {
     /// For each slot of the flow table: the slots of its entries plus one, or zero.
     entries: Vec<[u16; ENTRIES_PER_FLOW]>,
@@ -57,7 +59,8 @@ impl NeighborUsers {
         }
     }
 
-    /// Removes the entries that no recorded flow needs. If a flow that is not recorded yet loses one, recording adds it again.
+    /// Removes the entries that no recorded flow needs. If a flow that is not recorded yet loses
+    /// one, recording adds it again.
     pub(super) fn remove_unused(&mut self, table: &NeighborTable) {
         if std::mem::take(&mut self.may_have_unused) {
             table.retain(|entry| self.counts[entry] > 0);

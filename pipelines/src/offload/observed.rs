@@ -1,4 +1,5 @@
-//! Finds the flows that a trace or capture filter may match. Those must not be offloaded, so that a worker sees their packets.
+//! Finds the flows that a trace or capture filter may match. Those must not be offloaded, so that a
+//! worker sees their packets.
 
 use dataplane::flows::{Decision, Fields, Segment};
 use dataplane::memory::Kind;
@@ -41,7 +42,8 @@ fn may_match_frame(filter: &Filter, fields: &Fields) -> bool {
     filter.pick(segment.write(&mut [0; Segment::MAX_LEN])).is_some()
 }
 
-/// Whether a filter could match the flow's outer headers. The kernel chooses their MAC addresses and source port, so those always match.
+/// Whether a filter could match the flow's outer headers. The kernel chooses their MAC addresses
+/// and source port, so those always match.
 fn may_match_tunnel(filter: &Filter, tables: &Tables, devices: &Devices, fields: &Fields) -> bool {
     let role = devices.find(fields.device).map(|device| &tables.port(device.port).role);
     let (Some((peer, _)), Some(Role::Underlay(underlay))) = (fields.tunnel(), role) else {

@@ -1,8 +1,8 @@
-//! Brings conntrack up to date after an outage: a time in which the kernel forwarded offloaded flows and nothing swept them, because the
-//! daemon was down or frozen.
+//! Brings conntrack up to date after an outage: a time in which the kernel forwarded offloaded
+//! flows and nothing swept them, because the daemon was down or frozen.
 //!
-//! The entries of those connections may have timed out meanwhile, and a probe would no longer find them. So they are refreshed by a scan,
-//! before anything else reads the table.
+//! The entries of those connections may have timed out meanwhile, and a probe would no longer find
+//! them. So they are refreshed by a scan, before anything else reads the table.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -15,7 +15,8 @@ use crate::tables::conntrack::{self, Connection};
 
 /// How long the kernel admits new TCP connections without a sweep. `flows.h` has the same value.
 pub(super) const LEASE_NS: u64 = 30 * Nanos::SECOND.0;
-/// The longest time between two sweeps that is no outage. It is shorter than every conntrack timeout.
+/// The longest time between two sweeps that is no outage. It is shorter than every conntrack
+/// timeout.
 const MAX_SWEEP_GAP_NS: u64 = 3 * Nanos::SECOND.0;
 
 /// The connections that offloaded flows have carried since the last sweep.
@@ -28,8 +29,8 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// The outage that ends now, if no process has swept the table recently. `now` is the workers' time, and `clock` that of
-    /// `CLOCK_MONOTONIC`.
+    /// The outage that ends now, if no process has swept the table recently. `now` is the workers'
+    /// time, and `clock` that of `CLOCK_MONOTONIC`.
     pub fn until(table: &Table, now: Nanos, clock: Nanos) -> Option<Self> {
         let last_sweep_ns = table.leased_until().0.checked_sub(LEASE_NS)?;
         let gap_ns = clock.0.checked_sub(last_sweep_ns).filter(|gap| *gap > MAX_SWEEP_GAP_NS)?;
@@ -44,14 +45,16 @@ impl Outage {
         Some(Self { start: Nanos(now.0.saturating_sub(gap_ns)).tick(), end: now.tick(), sockets })
     }
 
-    /// Restarts the timeouts of the entries that were alive when the outage began, and whose connections were used during it.
+    /// Restarts the timeouts of the entries that were alive when the outage began, and whose
+    /// connections were used during it.
     pub fn refresh(&self, table: &conntrack::Table) {
         if !self.sockets.is_empty() {
             table.refresh(self.start, self.end, |connection| self.has_carried(connection));
         }
     }
 
-    /// Whether both ends of a connection are in used flows. A packet can pass several entries, so each may match only one side of its flow.
+    /// Whether both ends of a connection are in used flows. A packet can pass several entries, so
+    /// each may match only one side of its flow.
     fn has_carried(&self, connection: &Connection) -> bool {
         let Connection { protocol, client, source, service, backend, .. } = *connection;
         let is_used = |socket: Socket| self.sockets.contains(&(protocol, socket.into()));

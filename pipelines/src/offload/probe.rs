@@ -1,4 +1,5 @@
-//! Derives the forwarding decision for a flow by passing a synthetic packet (a probe) through the pipeline.
+//! Derives the forwarding decision for a flow by passing a synthetic packet (a probe) through the
+//! pipeline.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -33,7 +34,8 @@ impl Prober {
         Self(pool)
     }
 
-    /// Whether the pipeline would still make an offloaded flow's decision. Conntrack does not change.
+    /// Whether the pipeline would still make an offloaded flow's decision. Conntrack does not
+    /// change.
     pub(super) fn is_still_valid(
         &mut self,
         state: &mut WorkerState,
@@ -44,8 +46,9 @@ impl Prober {
         self.decide_flow(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
-    /// Whether an offloaded flow's decision will still be valid after `seconds` of idleness. Always false for a connection that is not
-    /// established, since conntrack may evict it. Changes no state.
+    /// Whether an offloaded flow's decision will still be valid after `seconds` of idleness. Always
+    /// false for a connection that is not established, since conntrack may evict it. Changes no
+    /// state.
     pub(super) fn stays_valid_for(
         &mut self,
         state: &mut WorkerState,
@@ -54,7 +57,8 @@ impl Prober {
         decision: &Decision,
         seconds: u32,
     ) -> bool {
-        // Advance only `state.tick`. Advancing `state.now` would leave a future time in the rate limiters.
+        // Advance only `state.tick`. Advancing `state.now` would leave a future time in the rate
+        // limiters.
         let now = state.tick;
         let counters = std::mem::take(&mut state.balancing);
         state.tick = now.after(seconds);
@@ -65,7 +69,8 @@ impl Prober {
         predicted.as_ref() == Some(decision) && probe::saw_only_established()
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded. Returns whether the pipeline would still make the flow's decision.
+    /// Updates conntrack for the packets that the kernel has forwarded. Returns whether the
+    /// pipeline would still make the flow's decision.
     pub(super) fn replay(
         &mut self,
         state: &mut WorkerState,
@@ -75,7 +80,8 @@ impl Prober {
         events: Events,
     ) -> bool {
         if events.follows_syn_ack {
-            // Replay the SYN-ACK as a plain ACK: it has the same effect on an unanswered connection, and is safe to repeat.
+            // Replay the SYN-ACK as a plain ACK: it has the same effect on an unanswered
+            // connection, and is safe to repeat.
             self.walk(state, tables, devices, decision.result.reversed(), tcp::ACK, Mode::Replay);
         }
         let replays = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
@@ -85,8 +91,8 @@ impl Prober {
         })
     }
 
-    /// The decision for the packets with these fields; `None` if the kernel cannot apply it, or if conntrack lacks an entry for it.
-    /// Conntrack does not change.
+    /// The decision for the packets with these fields; `None` if the kernel cannot apply it, or if
+    /// conntrack lacks an entry for it. Conntrack does not change.
     pub(super) fn decide_flow(
         &mut self,
         state: &mut WorkerState,
@@ -97,7 +103,8 @@ impl Prober {
         self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
     }
 
-    /// The offload decision for the replies to a SYN; `None` unless it is the same for the SYN-ACK and conntrack has seen no reply yet.
+    /// The offload decision for the replies to a SYN; `None` unless it is the same for the SYN-ACK
+    /// and conntrack has seen no reply yet.
     pub(super) fn decide_reply(
         &mut self,
         state: &mut WorkerState,
@@ -125,8 +132,8 @@ impl Prober {
         let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
         let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
-        // Disable the flow cache, or it would cache the result of this synthetic packet, which does not update conntrack as a real one
-        // does.
+        // Disable the flow cache, or it would cache the result of this synthetic packet, which does
+        // not update conntrack as a real one does.
         let cache = state.cache.take();
         let decision = encapsulate(tables, fields, &mut packet).and_then(|()| {
             probe::with_mode(mode, || derive_decision(state, tables, devices, &probe, &mut packet))
@@ -173,7 +180,8 @@ fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<(
     )
 }
 
-/// Passes a synthetic packet through the pipeline, and returns the change of its headers as an offload decision.
+/// Passes a synthetic packet through the pipeline, and returns the change of its headers as an
+/// offload decision.
 fn derive_decision(
     state: &mut WorkerState,
     tables: &Tables,

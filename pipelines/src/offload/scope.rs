@@ -1,9 +1,10 @@
 //! Which offloaded flows a table change can affect, so that only those are revalidated.
 //!
-//! For a unicast packet, the pipeline selects table rows by the packet's ports, networks, IP addresses and MAC addresses, before or after
-//! translation, and by the endpoints that own those addresses. Those are a flow's [`Dependencies`]. A [`Scope`] has the keys of the rows
-//! that differ between two snapshots, and any other difference includes all flows. Keys are hashed, so a scope can include more flows than
-//! necessary, but not fewer.
+//! For a unicast packet, the pipeline selects table rows by the packet's ports, networks, IP
+//! addresses and MAC addresses, before or after translation, and by the endpoints that own those
+//! addresses. Those are a flow's [`Dependencies`]. A [`Scope`] has the keys of the rows that differ
+//! between two snapshots, and any other difference includes all flows. Keys are hashed, so a scope
+//! can include more flows than necessary, but not fewer.
 //!
 //! Every table and row is destructured here, so a new field does not compile until it has a rule.
 
@@ -25,7 +26,8 @@ use crate::tables::{Identity, Port, Role, Segment, Tables};
 /// The set of offloaded flows that a table change can affect.
 #[derive(Debug, Clone)]
 pub struct Scope {
-    /// A bitmap indexed by the hash of each changed [`Key`]; `None` if the change affects all flows.
+    /// A bitmap indexed by the hash of each changed [`Key`]; `None` if the change affects all
+    /// flows.
     changed_keys: Option<Box<[u64; KEY_HASHES / 64]>>,
 }
 
@@ -48,7 +50,8 @@ impl Scope {
     /// Every flow.
     pub const ALL: Self = Self { changed_keys: None };
 
-    /// The flows that a change from `old` to `new` can affect. The cost is proportional to the number of table pages that differ.
+    /// The flows that a change from `old` to `new` can affect. The cost is proportional to the
+    /// number of table pages that differ.
     pub fn between(old: &Tables, new: &Tables) -> Self {
         let mut scope = Self::empty();
         scope.add_changed_rows(old, new);
@@ -56,7 +59,8 @@ impl Scope {
         scope
     }
 
-    /// The flows of the devices that were added or removed, or whose offload was enabled or disabled.
+    /// The flows of the devices that were added or removed, or whose offload was enabled or
+    /// disabled.
     pub fn between_devices(old: &Devices, new: &Devices) -> Self {
         if old.validates_checksums() != new.validates_checksums() {
             return Self::ALL;
@@ -115,7 +119,8 @@ impl Scope {
             host,
             direct,
             crowding,
-            // These tables are ignored, since multicast, ESP and packets that need a new entry for an ACL are never offloaded.
+            // These tables are ignored, since multicast, ESP and packets that need a new entry for
+            // an ACL are never offloaded.
             groups: _,
             inbound: _,
             talkative: _,
@@ -165,7 +170,8 @@ impl Scope {
         }
     }
 
-    /// Adds the networks whose host routes have changed and, if there are any, the link to the host's kernel that all networks share.
+    /// Adds the networks whose host routes have changed and, if there are any, the link to the
+    /// host's kernel that all networks share.
     fn add_host_link(&mut self, tables: &Tables, link: &HostLink, other: &HostLink) {
         let HostLink { routes, entries, takes_all_replies } = link;
         if (entries, takes_all_replies) != (&other.entries, &other.takes_all_replies) {
@@ -263,7 +269,8 @@ pub(super) fn dependencies(
         let (port, segment) = devices.end(tables, end).unwrap_or((device, SegmentId::NONE));
         let [source, destination] = end.sockets().map(|socket| Address::from(socket.ip()));
         let [source_mac, destination_mac] = end.mac_addresses();
-        // The endpoint that owns an address may have another MAC address and port than the flow, so those are dependencies too.
+        // The endpoint that owns an address may have another MAC address and port than the flow, so
+        // those are dependencies too.
         let owner_keys = |address| {
             let mac = tables.neighbors.find(Neighbor { segment, address });
             let port = mac.and_then(|mac| tables.stations.find(fdb::Key::new(segment, mac)?));
@@ -302,7 +309,8 @@ impl Key {
     }
 }
 
-/// The fields that determine how published ports reach this host. The port-to-network map is omitted, since it changes only with services.
+/// The fields that determine how published ports reach this host. The port-to-network map is
+/// omitted, since it changes only with services.
 fn ingress_path(published: &Published) -> impl PartialEq {
     let Published { underlay, station, addresses, entrances: _ } = published;
     (underlay, station, addresses)

@@ -1,12 +1,14 @@
-//! Derives [service flows](dataplane::flows::ServiceFlow) from offloaded TCP connections, so that the same client's later connections to
-//! the service need no worker.
+//! Derives [service flows](dataplane::flows::ServiceFlow) from offloaded TCP connections, so that
+//! the same client's later connections to the service need no worker.
 //!
-//! A service flow generalises one connection to all client ports. That is correct if the client's port affects only the choice of backend
-//! and one NAT entry. A backend's connections on other ports need no entry, and get a stateless kind. Any table change that can affect a
-//! service flow revokes it.
+//! A service flow generalises one connection to all client ports. That is correct if the client's
+//! port affects only the choice of backend and one NAT entry. A backend's connections on other
+//! ports need no entry, and get a stateless kind. Any table change that can affect a service flow
+//! revokes it.
 //!
-//! A client port that is also a backend's needs a worker, because the packet may belong to a connection in the other direction. Ephemeral
-//! ports are exempt for as long as no such connection was opened from the server's port.
+//! A client port that is also a backend's needs a worker, because the packet may belong to a
+//! connection in the other direction. Ephemeral ports are exempt for as long as no such connection
+//! was opened from the server's port.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -36,9 +38,11 @@ use crate::tables::services::{Balance, Listener, Service, Services};
 pub(super) struct ServiceFlows {
     /// `None` until the tc programs can use the NAT table.
     pub(super) service_table: Option<ServiceTable>,
-    /// The number of connections of a kind that service flows support, which workers have handled while `service_table` was `None`.
+    /// The number of connections of a kind that service flows support, which workers have handled
+    /// while `service_table` was `None`.
     pub(super) missed_connections: u64,
-    /// For each service flow that new connections since the last sweep would need: one of those connections, and their number.
+    /// For each service flow that new connections since the last sweep would need: one of those
+    /// connections, and their number.
     samples: HashMap<Decision, (Fields, u64)>,
     /// The service and the port of each Maglev table in the kernel.
     maglev_services: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
@@ -59,7 +63,8 @@ struct Sample<'t> {
     reply: Decision,
     segment: SegmentId,
     services: &'t Services,
-    /// Whether this host tracks the connection: its client is local, and its server is a service or a backend.
+    /// Whether this host tracks the connection: its client is local, and its server is a service or
+    /// a backend.
     is_tracked: bool,
     /// The [flags](super::flags) of its service flows.
     flags: u64,
@@ -99,7 +104,8 @@ impl ServiceFlows {
             }
             self.install_sample(&context, &sample);
         }
-        // A worker may have added a return path meanwhile and missed the new flows when it revoked, so check the generation again.
+        // A worker may have added a return path meanwhile and missed the new flows when it revoked,
+        // so check the generation again.
         fence(SeqCst);
         if context.state.connections.revocation_generation() != generation {
             context.table.retire_service_flows();
@@ -123,7 +129,8 @@ impl ServiceFlows {
             }
             None => (request.matched.mac_addresses()[1], IdleTimeout::of(TCP)),
         };
-        // Build the conntrack entry that a worker would create now, to check that the sample connection is typical.
+        // Build the conntrack entry that a worker would create now, to check that the sample
+        // connection is typical.
         let entry = Connection {
             segment,
             protocol: TCP,
@@ -162,7 +169,8 @@ impl ServiceFlows {
         Some(())
     }
 
-    /// How the tc programs choose among a service's backends. `None` if there is no room for its Maglev table.
+    /// How the tc programs choose among a service's backends. `None` if there is no room for its
+    /// Maglev table.
     fn backend_choice(
         &mut self,
         table: &Table,
@@ -194,14 +202,16 @@ impl ServiceFlows {
 }
 
 impl<'a> Context<'a> {
-    /// Checks whether a connection can be generalised. `count` new connections had the same match, apart from the source port.
+    /// Checks whether a connection can be generalised. `count` new connections had the same match,
+    /// apart from the source port.
     fn build_sample(&mut self, fields: Fields, count: u64) -> Option<Sample<'a>> {
         let Self { tables, devices, .. } = *self;
         let (segment, services) = network_of(tables, devices, &fields)?;
         let server = Listener { protocol: TCP, socket: fields.sockets()[1].into() };
         let service = services.find(server);
         let is_for_service = service.is_some() || services.has_backend(server);
-        // Of other connections, the client's direction is the one with several flows to one destination port.
+        // Of other connections, the client's direction is the one with several flows to one
+        // destination port.
         if !(is_for_service || count > 1) {
             return None;
         }
@@ -258,7 +268,8 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Wildcards the client's port in a decision. `client` is 0 for the source port, and 1 for the destination port.
+/// Wildcards the client's port in a decision. `client` is 0 for the source port, and 1 for the
+/// destination port.
 fn without_client_port(decision: Decision, client: usize) -> Decision {
     decision.map(|fields| {
         let mut ports = fields.sockets().map(|socket| socket.port());
@@ -267,7 +278,8 @@ fn without_client_port(decision: Decision, client: usize) -> Decision {
     })
 }
 
-/// The network in which a flow arrives, with its services. `None` for a flow from the host's kernel.
+/// The network in which a flow arrives, with its services. `None` for a flow from the host's
+/// kernel.
 fn network_of<'t>(
     tables: &'t Tables,
     devices: &Devices,

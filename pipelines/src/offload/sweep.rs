@@ -29,28 +29,34 @@ use crate::tables::policy::Direction;
 use crate::tables::{Tables, conntrack};
 
 const SECOND: u64 = Nanos::SECOND.0;
-/// The initial idle timeout of a connection's flow. It is shorter than every conntrack timeout. It is extended only if the conntrack entry
-/// [will remain valid](Prober::stays_valid_for).
+/// The initial idle timeout of a connection's flow. It is shorter than every conntrack timeout. It
+/// is extended only if the conntrack entry [will remain valid](Prober::stays_valid_for).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The longest single extension of an idle flow's timeout. It is under a minute, since a FIN or SYN-ACK can cut the conntrack timeout to
-/// that.
+/// The longest single extension of an idle flow's timeout. It is under a minute, since a FIN or
+/// SYN-ACK can cut the conntrack timeout to that.
 const MAX_IDLE_EXTENSION_NS: u64 = 48 * SECOND;
-/// The idle timeout of port-wildcard flows, and of flows with learned MAC addresses, which cost an FDB lookup per sweep.
+/// The idle timeout of port-wildcard flows, and of flows with learned MAC addresses, which cost an
+/// FDB lookup per sweep.
 const LONG_IDLE_NS: u64 = 60 * SECOND;
-/// The flow count above which idle flows are evicted. Below it, no port reaches its quota and only one bucket in a thousand is full.
+/// The flow count above which idle flows are evicted. Below it, no port reaches its quota and only
+/// one bucket in a thousand is full.
 const EVICTION_THRESHOLD: usize = SLOTS / 4;
-/// The idle timeout of a flow after a FIN. It is also the grace period before a retired slot is reused, for tc programs that still read it.
+/// The idle timeout of a flow after a FIN. It is also the grace period before a retired slot is
+/// reused, for tc programs that still read it.
 const LINGER_NS: u64 = SECOND / 10;
-/// If the count of missed packets in flight to a worker stays the same for this long, they are assumed lost.
+/// If the count of missed packets in flight to a worker stays the same for this long, they are
+/// assumed lost.
 const BACKLOG_TIMEOUT_NS: u64 = SECOND;
 
-/// Expires, revalidates and counts the flows in the kernel's flow table. There is only one, on the control thread.
+/// Expires, revalidates and counts the flows in the kernel's flow table. There is only one, on the
+/// control thread.
 pub struct Sweeper {
     table: Arc<Table>,
     devices: Arc<Devices>,
     peers: BTreeMap<PortId, Arc<PortCounters>>,
     prober: Prober,
-    /// The pipeline state for the synthetic packets that revalidate flows. It shares the workers' conntrack tables.
+    /// The pipeline state for the synthetic packets that revalidate flows. It shares the workers'
+    /// conntrack tables.
     state: WorkerState,
     index: Index,
     services: ServiceFlows,
@@ -113,28 +119,32 @@ impl Sweeper {
         [self.state.connections, self.state.flows] = tables;
     }
 
-    /// The number of TCP connections of a kind that service flows support, which workers have handled for lack of a [service table](Self::set_service_table).
+    /// The number of TCP connections of a kind that service flows support, which workers have
+    /// handled for lack of a [service table](Self::set_service_table).
     pub const fn missed_connections(&self) -> u64 {
         self.services.missed_connections
     }
 
-    /// Installs service flows from now on. The tc programs must use the current NAT table, which must not be replaced.
+    /// Installs service flows from now on. The tc programs must use the current NAT table, which
+    /// must not be replaced.
     pub fn set_service_table(&mut self, table: ServiceTable) {
         self.services.service_table = Some(table);
     }
 
-    /// The table that service flows share with the tc programs; `None` until [`Sweeper::set_service_table`].
+    /// The table that service flows share with the tc programs; `None` until
+    /// [`Sweeper::set_service_table`].
     pub const fn service_table(&self) -> Option<&ServiceTable> {
         self.services.service_table.as_ref()
     }
 
-    /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now` is the workers' time.
+    /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now`
+    /// is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Prepares a table change: syncs conntrack with the offloaded flows in `scope`, and revokes the service flows in it. Call it before
-    /// `tables` is replaced.
+    /// Prepares a table change: syncs conntrack with the offloaded flows in `scope`, and revokes
+    /// the service flows in it. Call it before `tables` is replaced.
     pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
@@ -152,18 +162,20 @@ impl Sweeper {
                 entry.retire();
             }
         }
-        // Orders the retirements before the caller's later accesses: see `Table::retire_service_flows`.
+        // Orders the retirements before the caller's later accesses: see
+        // `Table::retire_service_flows`.
         fence(SeqCst);
     }
 
-    /// Whether the last sweep has found a flow that is in use, expires within a second, is being removed, or depends on a learned MAC address
-    /// that can move or is about to age out.
+    /// Whether the last sweep has found a flow that is in use, expires within a second, is being
+    /// removed, or depends on a learned MAC address that can move or is about to age out.
     pub const fn has_active_flows(&self) -> bool {
         self.has_active_flows
     }
 
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
-    /// Call it several times a second while there are active flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
+    /// Call it several times a second while there are active flows, and otherwise once. `clock` is
+    /// the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         let pass = self.begin_pass(tables, now, clock);
         let table = Arc::clone(&self.table);
@@ -197,8 +209,9 @@ impl Sweeper {
         services.install(Context { table: &table, devices, tables, prober, state });
     }
 
-    /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the last sweep was too long ago. Every sweep
-    /// does that; call it before anything else that ends expired entries.
+    /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the
+    /// last sweep was too long ago. Every sweep does that; call it before anything else that ends
+    /// expired entries.
     pub fn catch_up(&self, now: Nanos, clock: Nanos) {
         if let Some(outage) = Outage::until(&self.table, now, clock) {
             outage.refresh(&self.state.connections);
@@ -206,12 +219,14 @@ impl Sweeper {
         }
     }
 
-    /// Like [`Sweeper::sweep`], but also revokes every flow that `tables` forward differently. All workers must already use these tables.
+    /// Like [`Sweeper::sweep`], but also revokes every flow that `tables` forward differently. All
+    /// workers must already use these tables.
     pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         self.revalidate_in(&Scope::ALL, tables, now, clock);
     }
 
-    /// Like [`Sweeper::revalidate`], but only for the flows that the changes since the last call can affect.
+    /// Like [`Sweeper::revalidate`], but only for the flows that the changes since the last call
+    /// can affect.
     pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
         let pass = SweepPass { tables_changed: true, ..self.begin_pass(tables, now, clock) };
         let affects_recorded = self.index.has_flows_in(scope);
@@ -233,7 +248,8 @@ impl Sweeper {
         SweepPass { tables, clock, tables_changed: false }
     }
 
-    /// Retires the flows that have been idle longest, until the table is below the threshold or none is idle.
+    /// Retires the flows that have been idle longest, until the table is below the threshold or
+    /// none is idle.
     fn evict_idle(&self, clock: Nanos) {
         let live_flows = || self.table.entries().filter(Entry::is_live);
         let excess = live_flows().count().saturating_sub(EVICTION_THRESHOLD);
@@ -261,7 +277,8 @@ impl Sweeper {
         self.table.lease(Nanos(clock.0 + LEASE_NS));
     }
 
-    /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
+    /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading
+    /// it.
     fn sweep_flow(&mut self, pass: SweepPass<'_>, entry: Entry<'_>) {
         let notes = entry.metadata();
         let decision = &entry.decision();
@@ -284,7 +301,8 @@ impl Sweeper {
         }
     }
 
-    /// Whether the pipeline would still make a flow's decision. Updates conntrack and the FDB for the flow's new packets.
+    /// Whether the pipeline would still make a flow's decision. Updates conntrack and the FDB for
+    /// the flow's new packets.
     fn revalidate_flow(
         &mut self,
         pass: SweepPass<'_>,
@@ -299,7 +317,8 @@ impl Sweeper {
             return !pass.tables_changed;
         }
         if !decision.matched.has_ports() {
-            // Revalidating a flow from a learning port also refreshes its source MAC address in the FDB.
+            // Revalidating a flow from a learning port also refreshes its source MAC address in the
+            // FDB.
             let refreshes_mac =
                 idle_ns == 0 && self.devices.learns_macs(pass.tables, &decision.matched);
             return !(pass.tables_changed || refreshes_mac)
@@ -309,7 +328,8 @@ impl Sweeper {
         let replay = |events| prober.replay(state, pass.tables, devices, decision, events);
         match take_events(entry, replay) {
             Some(is_current) => is_current,
-            // Idle flows are revoked instead of revalidated, which keeps a large table change quick.
+            // Idle flows are revoked instead of revalidated, which keeps a large table change
+            // quick.
             None if pass.tables_changed => {
                 idle_ns < SECOND && entry.is_live() && self.probe_is_unchanged(pass, decision)
             }
@@ -338,8 +358,8 @@ impl Sweeper {
         } else if clock.0 < self.index.deadline_ns(entry) {
             return Some(self.index.deadline_ns(entry));
         }
-        // Extend in proportion to the idle time, so that connections with short timeouts get an extension too. It is granted only if the
-        // conntrack entry outlasts it.
+        // Extend in proportion to the idle time, so that connections with short timeouts get an
+        // extension too. It is granted only if the conntrack entry outlasts it.
         let extension_ns = (3 * idle_ns).min(MAX_IDLE_EXTENSION_NS);
         let seconds = Nanos(extension_ns + CONNECTION_IDLE_NS).tick().0;
         let is_kept =
@@ -347,7 +367,8 @@ impl Sweeper {
         is_kept.then_some(clock.0 + extension_ns)
     }
 
-    /// Whether each learned MAC address of a flow is still on the same port in the FDB at the time `at`.
+    /// Whether each learned MAC address of a flow is still on the same port in the FDB at the time
+    /// `at`.
     fn has_same_mac_ports(
         &self,
         tables: &Tables,
@@ -401,7 +422,8 @@ impl Sweeper {
         true
     }
 
-    /// The port counters for a flow's ingress or egress, each with the per-packet encapsulation overhead that it counts.
+    /// The port counters for a flow's ingress or egress, each with the per-packet encapsulation
+    /// overhead that it counts.
     fn port_counters(
         &self,
         tables: &Tables,
@@ -416,7 +438,8 @@ impl Sweeper {
         device.into_iter().chain(peer.map(|counters| (&**counters, 0)))
     }
 
-    /// Passes a synthetic packet of a flow through the pipeline, and returns whether the decision is unchanged.
+    /// Passes a synthetic packet of a flow through the pipeline, and returns whether the decision
+    /// is unchanged.
     fn probe_is_unchanged(&mut self, pass: SweepPass<'_>, decision: &Decision) -> bool {
         self.prober.is_still_valid(&mut self.state, pass.tables, &self.devices, decision)
     }
@@ -429,7 +452,8 @@ fn has_two_learning_ports(tables: &Tables) -> bool {
     })
 }
 
-/// The time since a flow's last activity: its installation, latest packet or retirement, as observed by a sweep.
+/// The time since a flow's last activity: its installation, latest packet or retirement, as
+/// observed by a sweep.
 fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     match entry.metadata().changed_ns.load(Relaxed) {
         0 => 0,
@@ -437,7 +461,8 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     }
 }
 
-/// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later packet.
+/// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later
+/// packet.
 fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
     let is_fresh = || entry.metadata().flags.load(Relaxed) & STALE_EVENTS == 0;
     entry.take_events(|events| is_fresh().then(|| replay(events)))?

@@ -29,8 +29,8 @@ use crate::tables::tunnels::Underlay;
 use crate::tables::{Role, Tables};
 use crate::{bridge, drops, ipsec};
 
-/// Decapsulates a peer's frame, and checks that its source is one of the peer's endpoints. Drops packets that are not
-/// from a peer.
+/// Decapsulates a peer's frame, and checks that its source is one of the peer's endpoints. Drops
+/// packets that are not from a peer.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -90,7 +90,8 @@ fn decap<T: Trace>(
     Continue(())
 }
 
-/// The underlay configuration for packets from `port`, and whether they were decrypted; `None` if the port carries no tunnels.
+/// The underlay configuration for packets from `port`, and whether they were decrypted; `None` if
+/// the port carries no tunnels.
 #[inline(always)]
 pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, bool)> {
     match &tables.port(port).role {
@@ -101,8 +102,9 @@ pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, b
     }
 }
 
-/// Rebases a packet's offload metadata onto its inner frame, which starts `outer` bytes in. A kernel peer on the same hypervisor sends
-/// inner packets with partial checksums, and a VXLAN device also merges segments into GSO packets.
+/// Rebases a packet's offload metadata onto its inner frame, which starts `outer` bytes in. A
+/// kernel peer on the same hypervisor sends inner packets with partial checksums, and a VXLAN
+/// device also merges segments into GSO packets.
 #[cold]
 #[inline(never)]
 fn inner_offload(packet: &Packet, outer: u8) -> Offload {
@@ -112,8 +114,8 @@ fn inner_offload(packet: &Packet, outer: u8) -> Offload {
     offload.filter(|&offload| partial::is_in_place(inner, offload)).unwrap_or(Offload::PLAIN)
 }
 
-/// Strips the outer headers, and any padding after the datagram. `None` if the packet is too short, which
-/// [`Decap::of`] has excluded.
+/// Strips the outer headers, and any padding after the datagram. `None` if the packet is too short,
+/// which [`Decap::of`] has excluded.
 #[inline(always)]
 fn strip_outer_headers(packet: &mut Packet, outer: Decap) -> Option<()> {
     packet.pull_front(outer.len.into())?;
@@ -143,8 +145,8 @@ fn check_source<T: Trace>(
     check_other_source::<T>(state, tables, from, addresses, packet)
 }
 
-/// Whether the source MAC address is one of the peer's endpoints in the segment and, with anti-spoofing, the source
-/// IP address is that endpoint's.
+/// Whether the source MAC address is one of the peer's endpoints in the segment and, with
+/// anti-spoofing, the source IP address is that endpoint's.
 #[inline(always)]
 fn is_from_peer_endpoint(
     tables: &Tables,
@@ -164,10 +166,12 @@ fn is_from_peer_endpoint(
     is_peer_endpoint(tables, from, key, source_ip)
 }
 
-/// Whether a MAC address belongs to one of the peer's endpoints, and that endpoint owns `source_ip`. A `source_ip` of `None` is invalid.
+/// Whether a MAC address belongs to one of the peer's endpoints, and that endpoint owns
+/// `source_ip`. A `source_ip` of `None` is invalid.
 ///
-/// One lookup instead of two would save 22 % of a decapsulation's time with 1,000 remotes. It would need a second copy of the neighbour table
-/// with each entry's port, since the type of [`Tables::neighbors`] is released.
+/// One lookup instead of two would save 22 % of a decapsulation's time with 1,000 remotes. It would
+/// need a second copy of the neighbour table with each entry's port, since the type of
+/// [`Tables::neighbors`] is released.
 #[inline(always)]
 pub(crate) fn is_peer_endpoint(
     tables: &Tables,
@@ -183,8 +187,9 @@ pub(crate) fn is_peer_endpoint(
     owner_mac.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
-/// Handles a peer's frame whose source is not one of its endpoints. Its kernel's frames, relayed ones and snooped IGMP and MLD pass;
-/// reachability probes and notices are punted; the rest is learned where that is on, and dropped elsewhere.
+/// Handles a peer's frame whose source is not one of its endpoints. Its kernel's frames, relayed
+/// ones and snooped IGMP and MLD pass; reachability probes and notices are punted; the rest is
+/// learned where that is on, and dropped elsewhere.
 #[cold]
 #[inline(never)]
 fn check_other_source<T: Trace>(
@@ -234,8 +239,8 @@ const ECT_1: u8 = 0b01;
 const ECT_0: u8 = 0b10;
 const CE: u8 = 0b11;
 
-/// Copies congestion marks from the outer header to the inner one (RFC 6040, 4.2). `None` if the packet has to be
-/// dropped instead.
+/// Copies congestion marks from the outer header to the inner one (RFC 6040, 4.2). `None` if the
+/// packet has to be dropped instead.
 #[inline(always)]
 fn propagate_ecn(outer: u8, packet: &mut Packet) -> Option<()> {
     if signals_congestion(outer) { mark_congestion(outer, packet) } else { Some(()) }

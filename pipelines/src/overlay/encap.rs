@@ -1,4 +1,5 @@
-//! VXLAN encapsulation: picks the next hop, writes the outer headers, and encrypts packets of encrypted networks.
+//! VXLAN encapsulation: picks the next hop, writes the outer headers, and encrypts packets of
+//! encrypted networks.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::slice;
@@ -18,15 +19,16 @@ use crate::tables::tunnels::{Network, Tunnel, Underlay};
 use crate::tables::{Port, Role, Tables};
 use crate::{drops, egress, ipsec};
 
-/// How many packets are encapsulated before they are encrypted together. The delay avoids store-forwarding stalls, and the data still fits
-/// the L1 cache.
+/// How many packets are encapsulated before they are encrypted together. The delay avoids
+/// store-forwarding stalls, and the data still fits the L1 cache.
 const CRYPTO_GROUP_LEN: usize = 8;
 
-/// The headroom is prefetched this many packets ahead, because the headroom of a whole batch would not stay in the first-level cache.
+/// The headroom is prefetched this many packets ahead, because the headroom of a whole batch would
+/// not stay in the first-level cache.
 const PREFETCH_DISTANCE: usize = 24;
 
-/// Encapsulates a copy or a segment for a peer, and encrypts it if its network requires that. Drops a packet whose
-/// port is no longer a tunnel.
+/// Encapsulates a copy or a segment for a peer, and encrypts it if its network requires that. Drops
+/// a packet whose port is no longer a tunnel.
 #[inline(never)]
 pub fn leave<T: Trace>(
     state: &mut WorkerState,
@@ -103,8 +105,9 @@ fn encrypt_packets(
     encap_and_encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
 }
 
-/// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. On `None` the caller must emit the
-/// segments one by one, which also reports any drop reason.
+/// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their
+/// number. On `None` the caller must emit the segments one by one, which also reports any drop
+/// reason.
 #[inline(never)]
 pub(crate) fn encrypt_gso(
     state: &WorkerState,
@@ -124,8 +127,8 @@ pub(crate) fn encrypt_gso(
     ipsec::seal_batch(sa, underlay, segments, batch)
 }
 
-/// Encapsulates and encrypts packets in groups, so that one group's cache misses overlap with the previous group's encryption. It is
-/// inlined so that the loops disappear for a single packet.
+/// Encapsulates and encrypts packets in groups, so that one group's cache misses overlap with the
+/// previous group's encryption. It is inlined so that the loops disappear for a single packet.
 #[inline(always)]
 fn encap_and_encrypt<T: Trace>(
     state: &mut WorkerState,
@@ -214,7 +217,8 @@ fn write_outer<T: Trace>(
     Continue(())
 }
 
-/// Writes the VXLAN and ESP headers and the trailer. Without an SA the packet is dropped, never sent in clear.
+/// Writes the VXLAN and ESP headers and the trailer. Without an SA the packet is dropped, never
+/// sent in clear.
 #[inline(always)]
 fn write_vxlan_esp<T: Trace>(
     state: &mut WorkerState,
@@ -236,7 +240,8 @@ fn write_vxlan_esp<T: Trace>(
 /// Does nothing: [`leave`] has already encrypted its packet.
 pub fn complete(_: &mut WorkerState, _: &Tables, _: &mut [Packet]) {}
 
-/// The outer UDP source port for a flow hash, in the dynamic range 49,152 to 65,535 (RFC 7348, 5; RFC 6335, 6).
+/// The outer UDP source port for a flow hash, in the dynamic range 49,152 to 65,535 (RFC 7348, 5;
+/// RFC 6335, 6).
 #[inline(always)]
 const fn source_port(flow: u32) -> u16 {
     0xc000 | (flow >> 18) as u16

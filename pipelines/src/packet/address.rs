@@ -57,8 +57,8 @@ impl Address {
         Self { high, low }
     }
 
-    /// The address's contribution to an internet checksum. The `::ffff` prefix of an IPv4 address adds nothing, since
-    /// all ones is zero in ones' complement.
+    /// The address's contribution to an internet checksum. The `::ffff` prefix of an IPv4 address
+    /// adds nothing, since all ones is zero in ones' complement.
     #[inline(always)]
     pub const fn sum(self) -> Sum {
         Sum::quad(self.high).combine(Sum::quad(self.low))

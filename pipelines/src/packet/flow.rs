@@ -5,8 +5,8 @@ use dataplane::wire::{ipv4, ipv6, protocol};
 
 use crate::packet::headers::layer3;
 
-/// Hashes a packet's IP addresses and ports. Fragments hash without ports, so that all fragments of a packet agree.
-/// Non-IP frames hash their MAC addresses.
+/// Hashes a packet's IP addresses and ports. Fragments hash without ports, so that all fragments of
+/// a packet agree. Non-IP frames hash their MAC addresses.
 #[inline(always)]
 pub fn hash(packet: &Packet) -> u32 {
     hash_and_class(packet).0

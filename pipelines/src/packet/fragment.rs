@@ -45,8 +45,8 @@ impl Fragment {
                 let l4 = l3 + header + size_of::<ipv6::Fragment>();
                 let ip_end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
                 let identification = fragment.identification.get();
-                // In a first fragment with further extension headers, `l4` is the offset of the first of those, not of the transport
-                // header.
+                // In a first fragment with further extension headers, `l4` is the offset of the
+                // first of those, not of the transport header.
                 (fragment.offset_bytes(), identification, fragment.next_header, l4, ip_end)
             }
             Kind::Arp | Kind::Other | Kind::Malformed => return None,

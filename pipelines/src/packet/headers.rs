@@ -59,8 +59,8 @@ pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
 /// The TTL or hop limit of packets that the gateway originates (RFC 1700).
 pub(crate) const HOP_LIMIT: u8 = 64;
 
-/// Decrements the TTL or hop limit. The IPv4 checksum is updated incrementally, with the TTL as the upper byte of its
-/// word (RFC 1624).
+/// Decrements the TTL or hop limit. The IPv4 checksum is updated incrementally, with the TTL as the
+/// upper byte of its word (RFC 1624).
 pub(crate) fn decrement_ttl(packet: &mut Packet) {
     let l3 = packet.layers.l3;
     if packet.layers.kind == Kind::Ipv6 {

@@ -100,7 +100,8 @@ impl IcmpError {
         quotes_receiver.then_some(Self { outer, icmp_offset, addrs, inner, inner_tuple })
     }
 
-    /// Rewrites the error's addresses and the quoted addresses and ports, and updates the ICMP checksum.
+    /// Rewrites the error's addresses and the quoted addresses and ports, and updates the ICMP
+    /// checksum.
     pub(crate) fn rewrite(&self, packet: &mut Packet, ends: &Ends, quoted: &Ends) {
         let frame = packet.data_mut();
         // The range that can change: the quoted headers, whose transport checksum may be cut off.
@@ -129,7 +130,8 @@ fn address_sum(ends: &Ends) -> Sum {
     sum_of(ends.source).combine(sum_of(ends.destination))
 }
 
-/// Parses the quoted packet at `l3`. The layer 4 offset is set only for protocols with ports or an echo identifier.
+/// Parses the quoted packet at `l3`. The layer 4 offset is set only for protocols with ports or an
+/// echo identifier.
 fn quoted_headers(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
     let packet = frame.get(l3..)?;
     let (protocol, l4) = match kind {

@@ -44,7 +44,8 @@ pub(crate) const V6_ENCAP_LEN: u8 = 70;
 const _: () =
     assert!(size_of::<V4>() == V4_ENCAP_LEN as usize && size_of::<V6>() == V6_ENCAP_LEN as usize);
 
-/// The unvalidated outer source address and VNI of a VXLAN packet. They serve as a cache key for the lookup of its peer and network.
+/// The unvalidated outer source address and VNI of a VXLAN packet. They serve as a cache key for
+/// the lookup of its peer and network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// The outer source address.
@@ -101,8 +102,8 @@ pub struct Decap {
 }
 
 impl Decap {
-    /// Parses and validates a VXLAN packet for `address` and UDP port `port`. The UDP checksum is verified unless
-    /// `offload` says that this is unnecessary.
+    /// Parses and validates a VXLAN packet for `address` and UDP port `port`. The UDP checksum is
+    /// verified unless `offload` says that this is unnecessary.
     ///
     /// # Errors
     ///
@@ -200,7 +201,8 @@ impl Decap {
     }
 }
 
-/// The UDP datagram at `start`, if its length fits both the frame and the IP payload of `ip_payload_len` bytes.
+/// The UDP datagram at `start`, if its length fits both the frame and the IP payload of
+/// `ip_payload_len` bytes.
 #[inline(always)]
 fn datagram<'f>(
     frame: &'f [u8],
@@ -215,7 +217,8 @@ fn datagram<'f>(
     datagram.filter(|_| is_valid_len).ok_or(drops::MALFORMED)
 }
 
-/// Verifies the outer UDP checksum. Zero means that there is none, which tunnels may use over IPv6 too (RFC 6935, 5).
+/// Verifies the outer UDP checksum. Zero means that there is none, which tunnels may use over IPv6
+/// too (RFC 6935, 5).
 #[inline(always)]
 fn verify(udp: &udp::Header, datagram: &[u8], pseudo: impl FnOnce() -> Sum) -> Result<(), Reason> {
     let is_valid = udp.checksum == 0 || pseudo().combine(Sum::of(datagram)).is_right();
@@ -322,8 +325,8 @@ impl Template {
         }
     }
 
-    /// Prepends the headers to a finished frame, with `gap` free bytes between IP and UDP. Returns `None` if there is
-    /// no headroom or the result is too long for an IP packet.
+    /// Prepends the headers to a finished frame, with `gap` free bytes between IP and UDP. Returns
+    /// `None` if there is no headroom or the result is too long for an IP packet.
     #[inline(always)]
     pub fn write(&self, packet: &mut Packet, fields: PerPacket, gap: u16) -> Option<()> {
         let udp_len = u16::try_from(packet.len()).ok()?.checked_add(UDP_VXLAN_LEN)?;
@@ -378,7 +381,8 @@ fn write_v6(
     write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo_sum)
 }
 
-/// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what follows.
+/// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what
+/// follows.
 #[inline(always)]
 fn copy_ethernet_and_ip_headers<'f, Ip: FromBytes + IntoBytes + KnownLayout>(
     template: &[u8],

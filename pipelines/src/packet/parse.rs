@@ -14,8 +14,9 @@ use crate::packet::headers::split_header;
 /// The maximum number of VLAN tags inside a segment: a service tag and a customer tag.
 const MAX_VLAN_TAGS: usize = 2;
 
-/// A frame's MAC addresses as integers ([`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64)), which saves about 30 instructions per use
-/// over `MacAddr`. Stages pass them on, because the FDB's acquire loads would make the compiler read the frame again.
+/// A frame's MAC addresses as integers ([`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64)),
+/// which saves about 30 instructions per use over `MacAddr`. Stages pass them on, because the FDB's
+/// acquire loads would make the compiler read the frame again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MacAddresses {
     /// The destination MAC.
@@ -27,7 +28,8 @@ pub struct MacAddresses {
 impl MacAddresses {
     #[inline(always)]
     pub(crate) fn of(header: &ethernet::Header) -> Self {
-        // Loading two overlapping 64-bit words takes half the instructions of copying two 6-byte addresses.
+        // Loading two overlapping 64-bit words takes half the instructions of copying two 6-byte
+        // addresses.
         let word_at = |at: usize| {
             header.as_bytes()[at..].first_chunk().copied().map_or(0, u64::from_be_bytes)
         };
@@ -59,8 +61,8 @@ pub fn parse(frame: &[u8]) -> Layers {
     }
 }
 
-/// Parses the layers of a frame with a complete Ethernet header. `is_trunk` tells whether the ingress port is a trunk, and is called only
-/// for tagged frames.
+/// Parses the layers of a frame with a complete Ethernet header. `is_trunk` tells whether the
+/// ingress port is a trunk, and is called only for tagged frames.
 #[inline(always)]
 pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bool) -> Layers {
     match ethertype {
@@ -117,7 +119,8 @@ fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
             _ => return layers_at(Kind::Other, offset, 0, 0),
         }
     }
-    // Too many tags. The receiver's kernel strips any number of priority tags, so the packet would bypass the checks.
+    // Too many tags. The receiver's kernel strips any number of priority tags, so the packet would
+    // bypass the checks.
     MALFORMED
 }
 
@@ -172,7 +175,8 @@ fn parse_arp(frame: &[u8], l3: usize) -> Layers {
     }
 }
 
-/// Builds the layer offsets. A packet with an offset above 255 is marked malformed, since its transport header could not be checked.
+/// Builds the layer offsets. A packet with an offset above 255 is marked malformed, since its
+/// transport header could not be checked.
 #[inline(always)]
 fn layers_at(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
     let make_layers = |l3, l4, protocol| Layers { kind, l3, l4, protocol, ..Layers::UNKNOWN };

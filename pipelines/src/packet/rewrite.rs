@@ -107,7 +107,8 @@ impl Ends {
         is_ip.then(|| Self::read(packet.data(), &headers))?
     }
 
-    /// Reads the sockets of an echo request or reply. The identifier serves as the requester's port.
+    /// Reads the sockets of an echo request or reply. The identifier serves as the requester's
+    /// port.
     pub fn of_echo(frame: &[u8], headers: &Headers) -> Option<Self> {
         let l4 = headers.l4?;
         let ends = Self::read(frame, &Headers { l4: None, ..*headers })?;
@@ -154,14 +155,15 @@ impl Ends {
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
     let l4_offset = headers.l4.and_then(|l4| u16::try_from(l4).ok());
-    // The partial checksum is this packet's only if `csum_start` is its transport header. Otherwise it is that of an encapsulated packet.
+    // The partial checksum is this packet's only if `csum_start` is its transport header. Otherwise
+    // it is that of an encapsulated packet.
     let is_partial = packet.offload.checksum == Checksum::Partial
         && l4_offset == Some(packet.offload.csum_start);
     replace(packet.data_mut(), headers, (old, new), is_partial);
 }
 
-/// As [`rewrite`], on a byte slice whose transport header may be truncated. If `is_partial` is set, the checksum covers only the
-/// pseudo-header.
+/// As [`rewrite`], on a byte slice whose transport header may be truncated. If `is_partial` is set,
+/// the checksum covers only the pseudo-header.
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), is_partial: bool) {
     let address_sums = [old.address_sum(), new.address_sum()];
@@ -177,7 +179,8 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
     }
     let Some(l4) = headers.l4 else { return };
     let Some(ports) = header_mut::<Ports>(frame, l4) else { return };
-    // SCTP's checksum covers the ports but no addresses (RFC 9260, 6.8), so its ports are left unchanged.
+    // SCTP's checksum covers the ports but no addresses (RFC 9260, 6.8), so its ports are left
+    // unchanged.
     let csum_offset = match headers.protocol {
         protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
@@ -217,7 +220,8 @@ fn rewrite_echo_identifier(
         return;
     };
     let Some(echo) = header_mut::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
-    // One of the two ports holds the echo identifier and the other is zero, so OR yields the identifier.
+    // One of the two ports holds the echo identifier and the other is zero, so OR yields the
+    // identifier.
     let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
     echo.identifier = identifiers[1].into();
     let Some(header) = header_mut::<icmp::Header>(frame, l4) else { return };

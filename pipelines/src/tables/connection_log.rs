@@ -1,4 +1,5 @@
-//! The queue in which workers report the verdicts of new flows to the control thread. An event that finds no room is counted.
+//! The queue in which workers report the verdicts of new flows to the control thread. An event that
+//! finds no room is counted.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

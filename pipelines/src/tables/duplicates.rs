@@ -26,7 +26,8 @@ pub struct DuplicateEvent {
     pub key: Key,
     /// The port on which the address was seen.
     pub seen_at: PortId,
-    /// The port that owns the address, by configuration or earlier learning; `None` if no endpoint has it.
+    /// The port that owns the address, by configuration or earlier learning; `None` if no endpoint
+    /// has it.
     pub belongs: Option<PortId>,
     /// The action taken.
     pub outcome: Outcome,
@@ -61,7 +62,8 @@ pub struct DuplicateLog {
     missed_events: Counter,
 }
 
-/// The storage of one event, as five words: the seqlock's sequence number, the MAC key, the ports and outcome, the count, and the times.
+/// The storage of one event, as five words: the seqlock's sequence number, the MAC key, the ports
+/// and outcome, the count, and the times.
 #[derive(Debug, Default)]
 struct Slot([AtomicU64; 5]);
 
@@ -73,7 +75,8 @@ const TIMES_WORD: usize = 4;
 
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 const BUCKETS: usize = if cfg!(loom) { 1 } else { 64 };
-/// How long an event keeps its slot after it last occurred. The control plane polls the log every second.
+/// How long an event keeps its slot after it last occurred. The control plane polls the log every
+/// second.
 const RETENTION_SECONDS: u32 = 3;
 /// A port number that the control plane never assigns.
 const NO_PORT: PortId = PortId(u16::MAX);
@@ -103,8 +106,8 @@ impl DuplicateLog {
         }
     }
 
-    /// Every record with its slot index, which is stable for the same address and port. A record that is being
-    /// written is skipped.
+    /// Every record with its slot index, which is stable for the same address and port. A record
+    /// that is being written is skipped.
     pub fn iter(&self) -> impl Iterator<Item = (usize, DuplicateRecord)> {
         let slots = self.buckets.iter().flatten().enumerate();
         slots.filter_map(|(index, slot)| Some((index, slot.read()?)))

@@ -15,7 +15,8 @@ pub trait Key: Copy + Eq + fmt::Debug {
     /// Hashes the key with a random odd `seed`, so that the upper bits depend on the whole key.
     fn mix(self, seed: u64) -> u64;
 
-    /// A cheap pre-check for long keys: always true for equal keys, and rarely true for different ones.
+    /// A cheap pre-check for long keys: always true for equal keys, and rarely true for different
+    /// ones.
     #[inline(always)]
     fn resembles(self, other: Self) -> bool {
         self == other
@@ -28,9 +29,10 @@ pub trait Value: Copy + fmt::Debug {
     const VACANT: Self;
 }
 
-/// A hash table in copy-on-write pages, with `WAYS` slots per bucket. Full buckets overflow into the next one and count their overflows, so
-/// nearly every lookup reads one bucket. The table doubles at a load of 75 %. With 1,000 entries, doubling at 30 % gains nothing with warm
-/// caches, and costs up to 23 % with cold ones.
+/// A hash table in copy-on-write pages, with `WAYS` slots per bucket. Full buckets overflow into
+/// the next one and count their overflows, so nearly every lookup reads one bucket. The table
+/// doubles at a load of 75 %. With 1,000 entries, doubling at 30 % gains nothing with warm caches,
+/// and costs up to 23 % with cold ones.
 #[derive(Debug, Clone)]
 pub struct Map<K, V, const WAYS: usize> {
     buckets: Pages<Bucket<K, V, WAYS>>,
@@ -40,13 +42,15 @@ pub struct Map<K, V, const WAYS: usize> {
     len: usize,
 }
 
-/// A hash bucket: the entries that hash to it, and overflow from earlier buckets. Occupied slots come first.
+/// A hash bucket: the entries that hash to it, and overflow from earlier buckets. Occupied slots
+/// come first.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, align(64))]
 struct Bucket<K, V, const WAYS: usize> {
     keys: [K; WAYS],
     values: [V; WAYS],
-    /// The number of entries that have overflowed past this bucket. It saturates at 255, and then stays there.
+    /// The number of entries that have overflowed past this bucket. It saturates at 255, and then
+    /// stays there.
     overflow_count: u8,
 }
 
@@ -62,8 +66,8 @@ impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
         self.keys.iter().position(|&other| other == key)
     }
 
-    /// The first slot whose key resembles `key`. Branch-free, since the result cannot be predicted. A bit mask of the matches is 3 to 5 %
-    /// slower for VXLAN with 1,000 remotes.
+    /// The first slot whose key resembles `key`. Branch-free, since the result cannot be predicted.
+    /// A bit mask of the matches is 3 to 5 % slower for VXLAN with 1,000 remotes.
     #[inline(always)]
     fn candidate_slot(&self, key: K) -> Option<usize> {
         let pick_match =
@@ -90,9 +94,9 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     /// The size of a bucket, in bytes.
     pub const BUCKET: usize = size_of::<Bucket<K, V, WAYS>>();
 
-    /// Creates an empty table. The seed must be random, so that an attacker cannot choose keys that share a bucket.
-    /// It must also use all 64 bits, in tests too: keys are multiplied by it, so a small seed makes insertion
-    /// quadratic.
+    /// Creates an empty table. The seed must be random, so that an attacker cannot choose keys that
+    /// share a bucket. It must also use all 64 bits, in tests too: keys are multiplied by it, so a
+    /// small seed makes insertion quadratic.
     pub fn new(seed: u64) -> Self {
         Self { buckets: Pages::default(), bucket_bits: 1, seed: seed | 1, len: 0 }
     }
@@ -224,7 +228,8 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         (index + 1) & ((1 << self.bucket_bits) - 1)
     }
 
-    /// The index of a key's first bucket, from the upper bits of its hash, which multiplication mixes best.
+    /// The index of a key's first bucket, from the upper bits of its hash, which multiplication
+    /// mixes best.
     #[inline(always)]
     fn home_bucket(&self, key: K) -> usize {
         #[expect(clippy::cast_possible_truncation, reason = "at most `bits` bits are left")]

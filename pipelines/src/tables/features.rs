@@ -23,10 +23,12 @@ impl Features {
     pub const CARD: Self = Self(1 << 6);
     /// The port closes a loop, and passes only loop probes.
     pub const BLOCKED: Self = Self(1 << 7);
-    /// MAC addresses are learned from tunnels, where anti-spoofing is off. On a peer's port, this applies to all its networks. On
-    /// the port of a network's host stack, it applies to all peers of that network.
+    /// MAC addresses are learned from tunnels, where anti-spoofing is off. On a peer's port, this
+    /// applies to all its networks. On the port of a network's host stack, it applies to all peers
+    /// of that network.
     pub const TUNNEL_LEARNING: Self = Self(1 << 8);
-    /// On the port of a network's host stack: access rules identify the clients of the network's published ports by their addresses.
+    /// On the port of a network's host stack: access rules identify the clients of the network's
+    /// published ports by their addresses.
     pub const IDENTIFIES_CLIENTS: Self = Self(1 << 9);
 
     /// The union of two sets.

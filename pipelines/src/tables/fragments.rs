@@ -38,7 +38,8 @@ struct Row {
 }
 
 struct WaitingDatagram {
-    /// The datagram's key with the segment cleared, so that the DNAT and the SNAT lookup of a fragment share one entry.
+    /// The datagram's key with the segment cleared, so that the DNAT and the SNAT lookup of a
+    /// fragment share one entry.
     key: Key,
     port: PortId,
     deadline: Nanos,
@@ -104,8 +105,8 @@ impl Fragments {
         }
     }
 
-    /// Looks up the translation for a non-first fragment. If there is none yet, the fragment may wait, charged to the quota of
-    /// `quota_port`.
+    /// Looks up the translation for a non-first fragment. If there is none yet, the fragment may
+    /// wait, charged to the quota of `quota_port`.
     pub(crate) fn find(
         &mut self,
         segment: SegmentId,
@@ -131,14 +132,17 @@ impl Fragments {
         self.retry_at
     }
 
-    /// Postpones the next retry by a full timeout before held fragments are retried. Fragments that must keep waiting bring it forward.
+    /// Postpones the next retry by a full timeout before held fragments are retried. Fragments that
+    /// must keep waiting bring it forward.
     pub(crate) fn begin_retry(&mut self, now: Nanos) {
         self.retry_at = Nanos(now.0 + REORDER_TIMEOUT.0);
     }
 
-    /// The time until which a datagram's fragments wait for the first one; `None` if too many datagrams are waiting.
+    /// The time until which a datagram's fragments wait for the first one; `None` if too many
+    /// datagrams are waiting.
     fn wait_deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
-        // Keep entries past their deadline, or a retried fragment would start a new wait instead of timing out.
+        // Keep entries past their deadline, or a retried fragment would start a new wait instead of
+        // timing out.
         self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);
         if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
             return Some(waiting.deadline);
@@ -171,7 +175,8 @@ impl Key {
         let words = [self.addrs.source, self.addrs.destination].map(|end| end.address.to_words());
         let key_hash =
             words.iter().flatten().fold(self.identification.into(), |hash, word| mix(hash ^ word));
-        // A datagram can have a row for DNAT and one for SNAT. Their segment numbers are complementary, so they never evict each other.
+        // A datagram can have a row for DNAT and one for SNAT. Their segment numbers are
+        // complementary, so they never evict each other.
         let key_hash = key_hash ^ u64::from(self.segment.0);
         usize::try_from(key_hash % MAX_DATAGRAMS as u64).unwrap_or_default()
     }

@@ -1,7 +1,8 @@
 //! The multicast group table of networks with IGMP and MLD snooping.
 //!
-//! The control plane tracks group membership and publishes a port list per group. A packet leaves by the ports of its list and by the
-//! *open* ports, which receive every group: they lead to a router, or their membership is not known yet. Link-scoped groups are flooded.
+//! The control plane tracks group membership and publishes a port list per group. A packet leaves
+//! by the ports of its list and by the *open* ports, which receive every group: they lead to a
+//! router, or their membership is not known yet. Link-scoped groups are flooded.
 
 use std::sync::Arc;
 
@@ -30,13 +31,15 @@ impl exact::Value for List {
     const VACANT: Self = NO_MEMBERS;
 }
 
-/// The port list of a group without members. Its packets go only to multicast router ports and ports of unknown membership.
+/// The port list of a group without members. Its packets go only to multicast router ports and
+/// ports of unknown membership.
 pub const NO_MEMBERS: List = List(u16::MAX - 1);
 
 /// The maximum number of port lists.
 pub const MAX_LISTS: usize = 65_000;
 
-/// The member ports of each multicast group, by segment and group address. Clones share unchanged pages.
+/// The member ports of each multicast group, by segment and group address. Clones share unchanged
+/// pages.
 #[derive(Debug, Clone)]
 pub struct Groups {
     keys: Keys,
@@ -81,8 +84,8 @@ impl Groups {
         }
     }
 
-    /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the table is full, in which case the group
-    /// reaches only the ports that receive every group.
+    /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the
+    /// table is full, in which case the group reaches only the ports that receive every group.
     pub fn set(&mut self, group: Neighbor, ports: &[PortId]) -> bool {
         let old_list = self.keys.find(group).map(|List(list)| list);
         if ports.is_empty() {

@@ -1,4 +1,5 @@
-//! The host kernel's routes into networks, and the addresses that identify this host in published-port traffic.
+//! The host kernel's routes into networks, and the addresses that identify this host in
+//! published-port traffic.
 
 use std::sync::Arc;
 
@@ -8,30 +9,34 @@ use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 use crate::tables::routes::Subnet;
 
-/// The host kernel's routes into networks, and the addresses at which it delivers published ports. See also
-/// [`KernelEgress`](super::snat::KernelEgress).
+/// The host kernel's routes into networks, and the addresses at which it delivers published ports.
+/// See also [`KernelEgress`](super::snat::KernelEgress).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostLink {
     /// The subnets that the host has routes to. They do not overlap, and are sorted.
     pub routes: Arc<Vec<(Subnet, SegmentId)>>,
     /// The addresses for this host's published ports, for each IP version.
     pub entries: Vec<Entry>,
-    /// Whether all replies of published ports go through the kernel, because the underlay has switched from AF_XDP to sockets.
+    /// Whether all replies of published ports go through the kernel, because the underlay has
+    /// switched from AF_XDP to sockets.
     pub takes_all_replies: bool,
 }
 
 /// The addresses that identify this host as the ingress of published ports, for one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// The kernel's DNAT target for published ports that are not [bound to one host address](super::published::Frontend::slot).
+    /// The kernel's DNAT target for published ports that are not [bound to one host
+    /// address](super::published::Frontend::slot).
     pub target: Address,
-    /// The address that replaces `target` in packets relayed to peers, so that replies return to this host. It is the underlay address or
-    /// an [`alias`], or `target` itself without an underlay.
+    /// The address that replaces `target` in packets relayed to peers, so that replies return to
+    /// this host. It is the underlay address or an [`alias`], or `target` itself without an
+    /// underlay.
     pub address: Address,
 }
 
 impl Entry {
-    /// The frontend address in conntrack for a published port with this [host address hash](super::published::Frontend::slot).
+    /// The frontend address in conntrack for a published port with this [host address
+    /// hash](super::published::Frontend::slot).
     pub(crate) fn frontend_address(self, slot: u32) -> Address {
         let [high, low] = self.target.to_words();
         if slot == 0 { self.address } else { Address::from_words([high, low | u64::from(slot)]) }
@@ -61,12 +66,13 @@ impl HostLink {
     }
 }
 
-/// The prefixes of the synthetic addresses that identify hosts: 127.0.0.0/8 and 100::/64 (RFC 6666), which no host has on a link.
+/// The prefixes of the synthetic addresses that identify hosts: 127.0.0.0/8 and 100::/64 (RFC
+/// 6666), which no host has on a link.
 const ALIAS_PREFIX_V4: u64 = 0xffff_7f00_0000;
 const ALIAS_PREFIX_V6: u64 = 0x0100 << 48;
 
-/// A synthetic address that identifies a host in relayed packets. It replaces the underlay address for clients of the other IP version, and
-/// where direct server return must be prevented.
+/// A synthetic address that identifies a host in relayed packets. It replaces the underlay address
+/// for clients of the other IP version, and where direct server return must be prevented.
 ///
 /// IPv4 aliases have 24 bits: the low bits of an IPv4 host's address, or a hash of an IPv6 host's.
 pub fn alias(host: Address, is_v4: bool) -> Address {

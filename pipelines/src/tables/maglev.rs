@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use compact::Compact;
 
-/// The number of slots in a Maglev table. It is a prime, so that every step size visits all of them. With a hundred backends each one's
-/// share is right within 1 %.
+/// The number of slots in a Maglev table. It is a prime, so that every step size visits all of
+/// them. With a hundred backends each one's share is right within 1 %.
 pub const RING_SIZE: usize = SLOT_COUNT as usize;
 const SLOT_COUNT: u32 = 65_537;
 
@@ -99,7 +99,8 @@ impl Permutation {
     }
 }
 
-/// Populates the Maglev table: the backends take turns to claim their most preferred free slot. `None` if there are no backends.
+/// Populates the Maglev table: the backends take turns to claim their most preferred free slot.
+/// `None` if there are no backends.
 fn populate(permutations: &[Permutation]) -> Option<Vec<u16>> {
     let max_weight = permutations.iter().map(|permutation| permutation.weight).max()?;
     let mut cursors: Vec<_> =
@@ -135,8 +136,8 @@ fn scale_hash(hash: u64, limit: u32) -> u32 {
     u32::try_from(((hash >> 32) * u64::from(limit)) >> 32).unwrap_or_default()
 }
 
-/// The SplitMix64 finaliser (G. Steele and others: Fast splittable pseudorandom number generators, 2014, with D.
-/// Stafford's constants).
+/// The SplitMix64 finaliser (G. Steele and others: Fast splittable pseudorandom number generators,
+/// 2014, with D. Stafford's constants).
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -159,7 +160,8 @@ mod tests {
         ring.slot_owners().collect()
     }
 
-    /// The Maglev table as release 713f164 builds it, which later releases must match so that all hosts choose the same backend.
+    /// The Maglev table as release 713f164 builds it, which later releases must match so that all
+    /// hosts choose the same backend.
     fn reference_table(candidates: &[Candidate]) -> Vec<u16> {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
         let max_weight =

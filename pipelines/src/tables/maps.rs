@@ -102,7 +102,8 @@ mod tests {
         Neighbor { segment: SegmentId(segment), address: address.into() }
     }
 
-    /// Inserts the entries that have a value, removes the others, and compares the result with a hash map.
+    /// Inserts the entries that have a value, removes the others, and compares the result with a
+    /// hash map.
     fn check_against_hash_map<K, V, const WAYS: usize>(
         mut table: exact::Map<K, V, WAYS>,
         steps: Vec<(K, Option<V>)>,
@@ -133,7 +134,8 @@ mod tests {
                 let mac = value.map(|value| MacAddr::from_u64(value.into()));
                 ((neighbor(segment, host, v6), mac), (mac_key(segment, host), value.map(PortId)))
             };
-            // Start by removing every possible key, so that keys which are never inserted are checked too.
+            // Start by removing every possible key, so that keys which are never inserted are
+            // checked too.
             let all_keys = (1..4).flat_map(|segment| (0..257).map(move |host| (segment, host, false, None)));
             let (neighbors, macs) = all_keys.chain(steps).map(to_entries).unzip();
             check_against_hash_map(Neighbors::new(0x1234_5678_9abc_def1), neighbors);

@@ -2,8 +2,8 @@
 //! publishes; workers themselves write [`fdb`], [`conntrack`], [`fragments`] and [`duplicates`].
 //!
 //! The snapshot's rows are in pages of 64 behind `Arc`s, so a change copies only the pages that it
-//! touches. Configured MAC addresses are part of the snapshot, apart from the learned ones: frames can
-//! neither evict nor move them, and they appear and disappear together with their ports.
+//! touches. Configured MAC addresses are part of the snapshot, apart from the learned ones: frames
+//! can neither evict nor move them, and they appear and disappear together with their ports.
 
 pub mod connection_log;
 pub mod conntrack;
@@ -52,7 +52,8 @@ pub use segment::{HostStack, Limits, Segment, Unknown};
 use snat::{DirectEgress, KernelEgress};
 use static_fdb::StaticFdb;
 
-/// The snapshot of the configured tables. A clone shares all pages with the original until they change.
+/// The snapshot of the configured tables. A clone shares all pages with the original until they
+/// change.
 #[derive(Debug, Clone)]
 pub struct Tables {
     /// The ports, indexed by port number.
@@ -66,7 +67,8 @@ pub struct Tables {
     pub neighbors: Neighbors,
     /// The tunnel port of each peer, by its underlay address.
     pub peers: Peers,
-    /// The tunnel port of each peer, by the [synthetic address](host::alias) that identifies it in relayed packets.
+    /// The tunnel port of each peer, by the [synthetic address](host::alias) that identifies it in
+    /// relayed packets.
     pub aliases: Peers,
     /// The segment of each VNI.
     pub vnis: Vnis,
@@ -90,7 +92,8 @@ pub struct Tables {
     pub crowding: Arc<Vec<Neighbor>>,
     /// The sorted ports that have reached their limit of tracked ACL flows.
     pub talkative: Arc<Vec<PortId>>,
-    /// A generation counter for services and egress NAT. When it changes, conntrack entries must be revalidated.
+    /// A generation counter for services and egress NAT. When it changes, conntrack entries must be
+    /// revalidated.
     pub served: u64,
 }
 
@@ -130,20 +133,22 @@ impl Tables {
         self.segments.row(segment.index())
     }
 
-    /// The network's host port: the TAP that attaches the host's kernel, with the gateway's MAC address. `None` if there is none.
+    /// The network's host port: the TAP that attaches the host's kernel, with the gateway's MAC
+    /// address. `None` if there is none.
     pub fn host_port(&self, segment: SegmentId) -> Option<PortId> {
         let gateway = self.segment(segment)?.gateway.as_ref()?;
         self.stations.find(fdb::Key::new(segment, gateway.mac)?)
     }
 
-    /// Whether other hosts may have endpoints or services in a network that the tables lack. Nothing is then rejected for lack of one.
+    /// Whether other hosts may have endpoints or services in a network that the tables lack.
+    /// Nothing is then rejected for lack of one.
     pub(crate) fn is_incomplete(&self, segment: SegmentId) -> bool {
         let routes = self.segment(segment).and_then(|row| row.routes.as_deref());
         routes.is_some_and(|routes| routes.subnets.iter().any(|subnet| subnet.is_incomplete))
     }
 
-    /// Sets whether other hosts may have endpoints or services in a network that the tables lack. It has no effect on a network
-    /// without a gateway, which rejects nothing.
+    /// Sets whether other hosts may have endpoints or services in a network that the tables lack.
+    /// It has no effect on a network without a gateway, which rejects nothing.
     pub fn set_incomplete(&mut self, segment: SegmentId, is_incomplete: bool) {
         if self.is_incomplete(segment) != is_incomplete
             && let Some(routes) = &mut self.segments.row_mut(segment.index()).routes
@@ -160,8 +165,8 @@ impl Tables {
         !self.inbound.is_empty() && matches!(self.port(port).role, Role::Underlay(_))
     }
 
-    /// Whether a learned address is still valid: it was seen within the ageing time, and its port has not been reused
-    /// since.
+    /// Whether a learned address is still valid: it was seen within the ageing time, and its port
+    /// has not been reused since.
     pub fn is_learned_mac_valid(&self, row: &Row, now: Tick) -> bool {
         let port = self.port(row.entry.port);
         let segment = row.key.segment();

@@ -1,4 +1,5 @@
-//! The snapshot's queries for NAT and conntrack: which entries are still valid, and which may be created.
+//! The snapshot's queries for NAT and conntrack: which entries are still valid, and which may be
+//! created.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use super::{Segment, Tables, host};
 use crate::packet::address::Address;
 
 impl Tables {
-    /// Whether a connection's service still has its backend, at the same MAC address. A direct connection is tracked
-    /// while any service has that backend.
+    /// Whether a connection's service still has its backend, at the same MAC address. A direct
+    /// connection is tracked while any service has that backend.
     pub fn serves(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, service, backend, station: mac, .. } = *connection;
         let services = self.segment(segment).and_then(|row| row.services.as_ref());
@@ -40,8 +41,8 @@ impl Tables {
         if self.is_client_snat(connection) {
             return true;
         }
-        // A published port. On the ingress host, the entry's MAC field holds the client's next hop, so it is not compared with the
-        // backend's.
+        // A published port. On the ingress host, the entry's MAC field holds the client's next hop,
+        // so it is not compared with the backend's.
         let is_ingress_host = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
@@ -50,7 +51,8 @@ impl Tables {
 
     /// Whether the configuration needs the NAT conntrack table, and whether it needs the ACL one.
     pub fn uses_conntrack(&self) -> [bool; 2] {
-        // SNAT is needed only for subnets that the host has no route to; its kernel masquerades the others.
+        // SNAT is needed only for subnets that the host has no route to; its kernel masquerades the
+        // others.
         let has_unrouted_subnet = |segment, routes: &Routes| {
             routes.lead_out
                 && routes.subnets.iter().any(|net| !self.host.routes_to(segment, net.first()))
@@ -111,7 +113,8 @@ impl Tables {
         self.exit.as_ref().is_some_and(|exit| exit.is_snat_of(connection))
     }
 
-    /// Whether an entry is stored reversed, with its initiator in the `backend` field, as for all kinds of SNAT.
+    /// Whether an entry is stored reversed, with its initiator in the `backend` field, as for all
+    /// kinds of SNAT.
     pub fn is_reversed(&self, connection: &Connection) -> bool {
         self.is_egress_nat(connection)
             || self.is_client_snat(connection)

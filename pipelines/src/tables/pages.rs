@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 const ROWS_PER_PAGE: usize = 64;
 
-/// An array that is cheap to clone and to change in a few places. A read costs one load more than in a flat array.
+/// An array that is cheap to clone and to change in a few places. A read costs one load more than
+/// in a flat array.
 #[derive(Debug, Clone)]
 pub struct Pages<T> {
     pages: Vec<Arc<[T; ROWS_PER_PAGE]>>,

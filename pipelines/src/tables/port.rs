@@ -89,7 +89,8 @@ pub struct Port {
     pub mac_limit: u32,
     /// The storm limit for received broadcast, multicast and unknown unicast frames.
     pub storm: Option<Arc<RateLimiter>>,
-    /// The rate limit for received messages that the control plane handles, such as IGMP, MLD and DHCP; `None` if there are none.
+    /// The rate limit for received messages that the control plane handles, such as IGMP, MLD and
+    /// DHCP; `None` if there are none.
     pub messages: Option<Arc<RateLimiter>>,
     /// The endpoint's ACL and DSCP marking, if it has any.
     pub policy: Option<Arc<Policy>>,
@@ -117,7 +118,8 @@ impl Default for Port {
     }
 }
 
-/// A port's isolation groups and its [`Features`]. No frame passes between two ports that share a group.
+/// A port's isolation groups and its [`Features`]. No frame passes between two ports that share a
+/// group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bars {
     groups: u8,
@@ -132,11 +134,12 @@ impl Bars {
     /// A peer: it reaches neither other peers (split horizon) nor isolated endpoints.
     pub const PEER: Self = Self::of_groups(3);
 
-    /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other ports.
+    /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other
+    /// ports.
     pub const HOST_PORT: Self = Self::of_groups(4);
 
-    /// The groups that separate a silent peer from the endpoints that have reused an address since it fell silent. Endpoints in such a group
-    /// still reach each other.
+    /// The groups that separate a silent peer from the endpoints that have reused an address since
+    /// it fell silent. Endpoints in such a group still reach each other.
     const FENCES: u8 = 0xf8;
 
     const fn of_groups(groups: u8) -> Self {
@@ -155,7 +158,8 @@ impl Bars {
         self.features.has_any(features)
     }
 
-    /// These groups, and the one for the silent peer with this number. Peers from the fifth on share one.
+    /// These groups, and the one for the silent peer with this number. Peers from the fifth on
+    /// share one.
     #[must_use]
     pub fn with_fence(self, number: usize) -> Self {
         Self { groups: self.groups | 8 << number.min(4), ..self }

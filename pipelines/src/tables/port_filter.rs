@@ -1,4 +1,5 @@
-//! An insert-only set of transport ports with false positives, like a Bloom filter. A lookup is one load.
+//! An insert-only set of transport ports with false positives, like a Bloom filter. A lookup is one
+//! load.
 
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,7 +35,8 @@ impl PortFilter {
         self.slot(port).load(Relaxed) != 0
     }
 
-    /// The flag for a port. Only ports in the same block of 256 collide, so a well-known port never matches an ephemeral one.
+    /// The flag for a port. Only ports in the same block of 256 collide, so a well-known port never
+    /// matches an ephemeral one.
     #[inline(always)]
     fn slot(&self, port: u16) -> &AtomicU8 {
         &self.0[usize::from(port.swap_bytes()) % SLOTS]

@@ -23,8 +23,8 @@ struct LengthGroup<T> {
 }
 
 impl<T: Copy> Prefixes<T> {
-    /// Builds the table from prefixes, each an address and a length in bits. For a repeated prefix, the last value
-    /// wins.
+    /// Builds the table from prefixes, each an address and a length in bits. For a repeated prefix,
+    /// the last value wins.
     pub fn new(values: impl IntoIterator<Item = ((IpAddr, u8), T)>) -> Self {
         let key = |prefix: (IpAddr, u8)| {
             let (network, mask) = address::network_and_mask(prefix);

@@ -12,15 +12,16 @@ pub struct Frontend {
     pub protocol: u8,
     /// Whether the port is published on IPv4, not IPv6.
     pub is_v4: bool,
-    /// For a port that is published on a single host address, with local backends only: a hash of that address ([`Frontend::slot_for`]).
-    /// Otherwise zero.
+    /// For a port that is published on a single host address, with local backends only: a hash of
+    /// that address ([`Frontend::slot_for`]). Otherwise zero.
     pub slot: u32,
     /// The published port.
     pub port: u16,
 }
 
-/// The prefixes of the placeholder addresses to which the kernel DNATs published ports: 240.0.0.0/4 and fd68:6564:646c:66::/96. The low 20
-/// bits hold [`Frontend::slot`], and the next eight identify the heddle instance.
+/// The prefixes of the placeholder addresses to which the kernel DNATs published ports: 240.0.0.0/4
+/// and fd68:6564:646c:66::/96. The low 20 bits hold [`Frontend::slot`], and the next eight identify
+/// the heddle instance.
 const DNAT_PREFIX_V4: u64 = 0xffff_f000_0000;
 const DNAT_PREFIX_V6: u64 = 0xfd68_6564_646c_0066;
 const HOST_HASH_BITS: u32 = 20;
@@ -34,16 +35,16 @@ impl Frontend {
         Self { protocol, is_v4: socket.address.is_v4(), slot, port: socket.port }
     }
 
-    /// The 20-bit hash that identifies a host address in DNAT targets. Addresses that differ only in their last 16 bits have different
-    /// hashes; two others collide with a probability of 2⁻²⁰.
+    /// The 20-bit hash that identifies a host address in DNAT targets. Addresses that differ only
+    /// in their last 16 bits have different hashes; two others collide with a probability of 2⁻²⁰.
     pub fn slot_for(address: Address) -> u32 {
         let [high, low] = address.to_words();
         let hash = (mix(mix(high) ^ low >> 16) >> 1) + (low & 0xffff);
         u32::try_from(1 + hash % HOST_HASH_MASK).unwrap_or(1)
     }
 
-    /// The placeholder address to which the kernel DNATs published ports with this host address hash. `instance` must be unique to this
-    /// heddle instance.
+    /// The placeholder address to which the kernel DNATs published ports with this host address
+    /// hash. `instance` must be unique to this heddle instance.
     pub fn target(slot: u32, is_v4: bool, instance: Address) -> Address {
         let [high, low] = instance.to_words();
         // The modulus keeps the result from being 255.255.255.255.
@@ -64,19 +65,22 @@ impl Frontend {
 /// The published ports of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
-    /// The underlay's port, on which clients arrive if it uses AF_XDP; an unused number if there is no underlay.
+    /// The underlay's port, on which clients arrive if it uses AF_XDP; an unused number if there is
+    /// no underlay.
     pub underlay: PortId,
     /// The MAC address of the underlay's device.
     #[doc(alias = "mac")]
     pub station: MacAddr,
     /// The underlay's addresses: at most one of each IP version.
     pub addresses: Vec<Address>,
-    /// The networks of each published port, sorted by port. Of a port's networks, the first takes its new connections.
+    /// The networks of each published port, sorted by port. Of a port's networks, the first takes
+    /// its new connections.
     pub entrances: Vec<(Frontend, SegmentId)>,
 }
 
 impl Published {
-    /// The networks through which a published port reaches its backends; empty if the port is not published.
+    /// The networks through which a published port reaches its backends; empty if the port is not
+    /// published.
     pub(crate) fn networks(&self, frontend: Frontend) -> &[(Frontend, SegmentId)] {
         let first = self.entrances.partition_point(|(key, _)| *key < frontend);
         let entries = &self.entrances[first..];

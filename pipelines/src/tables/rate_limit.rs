@@ -6,10 +6,12 @@ use dataplane::time::Nanos;
 
 use crate::tables::conntrack::probe;
 
-/// A token-bucket rate limiter, implemented as the generic cell rate algorithm (ITU-T I.371, virtual scheduling): each frame advances a due
-/// time by one interval, and that time may be ahead of the clock by at most the burst.
+/// A token-bucket rate limiter, implemented as the generic cell rate algorithm (ITU-T I.371,
+/// virtual scheduling): each frame advances a due time by one interval, and that time may be ahead
+/// of the clock by at most the burst.
 ///
-/// All workers share a port's limiter. Its compare-and-swap costs little compared with the flooding that it limits.
+/// All workers share a port's limiter. Its compare-and-swap costs little compared with the flooding
+/// that it limits.
 #[derive(Debug)]
 pub struct RateLimiter {
     interval_ns: u64,
@@ -27,18 +29,20 @@ pub struct LoadMeter {
 }
 
 impl LoadMeter {
-    /// A light sender stays below 5,000 DNS queries or 200 other packets a second, with bursts of a fifth of that.
+    /// A light sender stays below 5,000 DNS queries or 200 other packets a second, with bursts of a
+    /// fifth of that.
     const QUERY_NS: u64 = 200_000;
     const PACKET_NS: u64 = 5_000_000;
     const TOLERANCE_NS: u64 = 200_000_000;
 
-    /// Whether the sender is within 20,000 DNS queries a second, with bursts of a fifth of that. Answering more would keep three threads
-    /// busy, and the other senders would wait for a CPU.
+    /// Whether the sender is within 20,000 DNS queries a second, with bursts of a fifth of that.
+    /// Answering more would keep three threads busy, and the other senders would wait for a CPU.
     pub(crate) fn admits_query(&self, now: Nanos) -> bool {
         conforms(&self.query_due_ns, Self::QUERY_NS / 4, Self::TOLERANCE_NS, now)
     }
 
-    /// Counts a packet, and returns whether its sender is light. Of two workers that count at once, one may be missed.
+    /// Counts a packet, and returns whether its sender is light. Of two workers that count at once,
+    /// one may be missed.
     pub fn count(&self, is_dns_query: bool, now: Nanos) -> bool {
         let cost_ns = if is_dns_query { Self::QUERY_NS } else { Self::PACKET_NS };
         let backlog_ns = self.busy_until_ns.load(Ordering::Relaxed).saturating_sub(now.0) + cost_ns;
@@ -59,13 +63,15 @@ impl RateLimiter {
         Self { interval_ns, tolerance_ns, due_ns: AtomicU64::new(0), load: LoadMeter::default() }
     }
 
-    /// Whether one more frame may pass now; it is counted if so. Flow offload's synthetic packets always pass, and are not counted.
+    /// Whether one more frame may pass now; it is counted if so. Flow offload's synthetic packets
+    /// always pass, and are not counted.
     pub fn admits(&self, now: Nanos) -> bool {
         self.admits_sender(false, now)
     }
 
-    /// Like [`admits`](Self::admits), for a limit that senders share. [Light](LoadMeter) ones may use a second burst, which the others then
-    /// wait for. So the rate holds, and a flood loses only its own packets.
+    /// Like [`admits`](Self::admits), for a limit that senders share. [Light](LoadMeter) ones may
+    /// use a second burst, which the others then wait for. So the rate holds, and a flood loses
+    /// only its own packets.
     pub fn admits_sender(&self, is_light: bool, now: Nanos) -> bool {
         let tolerance_ns = if is_light { 2 * self.tolerance_ns } else { self.tolerance_ns };
         conforms(&self.due_ns, self.interval_ns, tolerance_ns, now)

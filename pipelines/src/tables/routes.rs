@@ -26,7 +26,8 @@ pub struct Subnet {
     network: u128,
     mask: u128,
     pub(crate) gateway: Option<IpAddr>,
-    /// Whether the host's route to this subnet uses the network's own TAP, instead of the TAP that all networks share.
+    /// Whether the host's route to this subnet uses the network's own TAP, instead of the TAP that
+    /// all networks share.
     pub(crate) is_on_link: bool,
     /// Whether other hosts may have endpoints or services in this subnet that the tables lack.
     pub(super) is_incomplete: bool,

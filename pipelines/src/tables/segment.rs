@@ -22,8 +22,8 @@ pub struct Segment {
     pub host: Option<HostStack>,
     /// The sorted ports that a flood reaches.
     pub members: Arc<Vec<PortId>>,
-    /// The action for ARP and ND requests for unknown addresses; `None` if suppression is off and all requests are
-    /// forwarded.
+    /// The action for ARP and ND requests for unknown addresses; `None` if suppression is off and
+    /// all requests are forwarded.
     pub unknown_neighbor: Option<Unknown>,
     /// Whether the source IP addresses of frames from peers are checked.
     pub guarded: bool,
@@ -60,8 +60,8 @@ pub struct Limits {
     pub questions: RateLimiter,
     /// The limit for all other punted packets.
     pub rest: RateLimiter,
-    /// Per-sender punt limits, so that one sender cannot use up the network's limit `rest`. They are indexed by port number modulo their
-    /// count, and may be empty.
+    /// Per-sender punt limits, so that one sender cannot use up the network's limit `rest`. They
+    /// are indexed by port number modulo their count, and may be empty.
     pub senders: Box<[RateLimiter]>,
     /// The limit for TCP resets and ICMP errors to external clients that have no backend.
     pub refusals: RateLimiter,

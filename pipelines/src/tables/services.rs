@@ -28,17 +28,20 @@ pub struct Services {
     backends: Vec<Listener>,
     /// A filter of all backend ports, which quickly rules out most packets.
     port_filter: Arc<PortFilter>,
-    /// The backends that listen on a port range: each one's first socket, and the number of further ports.
+    /// The backends that listen on a port range: each one's first socket, and the number of further
+    /// ports.
     backend_ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) any_masquerade: bool,
-    /// Whether no service has a health check. If so, the host's kernel may use the gateway ports that are otherwise reserved for checks.
+    /// Whether no service has a health check. If so, the host's kernel may use the gateway ports
+    /// that are otherwise reserved for checks.
     pub(crate) has_no_health_checks: bool,
     /// The VIP and port of each published service, with its first published port.
     frontends: Vec<(Listener, Frontend)>,
     /// Each published port with its VIP and port.
     vips: Vec<(Frontend, Listener)>,
-    /// Pairs that were in `frontends` and [may still have connections](former_ports), the latest first.
+    /// Pairs that were in `frontends` and [may still have connections](former_ports), the latest
+    /// first.
     former: Vec<(Listener, Frontend)>,
 }
 
@@ -57,7 +60,8 @@ pub struct Listener {
 pub struct Service {
     backends: Vec<Backend>,
     settings: Settings,
-    /// The service's first port. In a port range, each port maps to the backend's port at the same offset.
+    /// The service's first port. In a port range, each port maps to the backend's port at the same
+    /// offset.
     first: u16,
     extra_ports: u16,
     /// The Maglev lookup table; `None` if at most one backend accepts new connections.
@@ -113,7 +117,8 @@ pub enum Balance {
 }
 
 impl Listener {
-    /// Whether `other` lies in the port range that starts at this listener and has `extra_ports` more ports.
+    /// Whether `other` lies in the port range that starts at this listener and has `extra_ports`
+    /// more ports.
     #[inline(always)]
     fn range_contains(self, extra_ports: u16, other: Self) -> bool {
         self.protocol == other.protocol && self.socket.range_contains(extra_ports, other.socket)
@@ -161,7 +166,8 @@ impl Services {
         }
     }
 
-    /// Sets whether any service has a health check, whose replies the gateway must receive. The default is true.
+    /// Sets whether any service has a health check, whose replies the gateway must receive. The
+    /// default is true.
     #[must_use]
     pub fn with_health_checks(self, has_checks: bool) -> Self {
         Self { has_no_health_checks: !has_checks, ..self }
@@ -200,7 +206,8 @@ impl Services {
         is_in_range.then(|| Socket { port: socket.port + (frontend.port - first.port), ..socket })
     }
 
-    /// The published FTP service to which a connection to this VIP and port may belong, as a data connection.
+    /// The published FTP service to which a connection to this VIP and port may belong, as a data
+    /// connection.
     pub(crate) fn ftp_service(&self, protocol: u8, data: Socket) -> Option<&Arc<Service>> {
         let control = Listener { protocol, socket: Socket { port: FTP_PORT, ..data } };
         self.published(self.frontend_of(control).filter(|_| protocol == TCP)?)
@@ -246,7 +253,8 @@ impl Services {
         })
     }
 
-    /// Whether both tables have identical listeners and published ports, and share the same service objects.
+    /// Whether both tables have identical listeners and published ports, and share the same service
+    /// objects.
     pub fn is_same(&self, other: &Self) -> bool {
         let listener_key =
             |(listener, service): &(Listener, Arc<Service>)| (*listener, Arc::as_ptr(service));
@@ -285,7 +293,8 @@ impl Service {
         Self::sharing_maglev([], backends, settings)
     }
 
-    /// Like [`Service::new`], but reuses the Maglev table of a service in `others` that has the same backend addresses and weights.
+    /// Like [`Service::new`], but reuses the Maglev table of a service in `others` that has the
+    /// same backend addresses and weights.
     pub fn sharing_maglev<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: Vec<Backend>,
@@ -314,7 +323,8 @@ impl Service {
         }
     }
 
-    /// Whether this service's Maglev table is still the one that [`Service::sharing_maglev`] would choose, given `others`.
+    /// Whether this service's Maglev table is still the one that [`Service::sharing_maglev`] would
+    /// choose, given `others`.
     pub fn shares_maglev<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
             .map_or(!self.shares_maglev_table, |other| other.maglev == self.maglev)
@@ -402,9 +412,10 @@ impl Service {
             .position(|candidate| candidate.socket.range_contains(self.extra_ports, backend))
     }
 
-    /// The backends to try for a new connection to `listener`, in order of preference. A draining backend is included if the ingress host
-    /// has selected it (`remote_choice`), since that host may not know of the drain yet. With affinity, an external client gets the same
-    /// backend on every host. The hash must match `dataplane/xdp/services.h`.
+    /// The backends to try for a new connection to `listener`, in order of preference. A draining
+    /// backend is included if the ingress host has selected it (`remote_choice`), since that host
+    /// may not know of the drain yet. With affinity, an external client gets the same backend on
+    /// every host. The hash must match `dataplane/xdp/services.h`.
     pub(crate) fn backend_order(
         &self,
         [client, listener]: [Socket; 2],
@@ -416,7 +427,8 @@ impl Service {
         let flow_hash = if has_affinity {
             Socket { port: 0, ..client }.stable_hash()
         } else {
-            // Include the listener, so that connections from one source port to several hosts spread over backends instead of clashing.
+            // Include the listener, so that connections from one source port to several hosts
+            // spread over backends instead of clashing.
             client.stable_hash() ^ listener.stable_hash()
         };
         let hashed_index = || self.maglev.as_ref().map_or(0, |ring| ring.pick(flow_hash));
@@ -465,7 +477,8 @@ impl PartialEq for Service {
 impl Eq for Service {}
 
 impl Socket {
-    /// Whether `other` has this address, and a port from this socket's up to `extra_ports` above it.
+    /// Whether `other` has this address, and a port from this socket's up to `extra_ports` above
+    /// it.
     #[inline(always)]
     fn range_contains(self, extra_ports: u16, other: Self) -> bool {
         self.address == other.address && other.port.wrapping_sub(self.port) <= extra_ports

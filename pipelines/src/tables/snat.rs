@@ -1,4 +1,5 @@
-//! The egress paths to external hosts: the link to the host's kernel that all networks share, and the underlay for direct server return.
+//! The egress paths to external hosts: the link to the host's kernel that all networks share, and
+//! the underlay for direct server return.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ impl KernelEgress {
         Some(Socket { address: (*address).into(), port: 0 })
     }
 
-    /// Whether endpoints may send to external hosts. Otherwise the port serves published ports only.
+    /// Whether endpoints may send to external hosts. Otherwise the port serves published ports
+    /// only.
     pub(crate) fn has_egress(&self) -> bool {
         !self.addresses.is_empty()
     }
@@ -59,7 +61,8 @@ pub struct DirectEgress {
     pub hops: Arc<NextHops>,
     /// Unused, and kept for compatibility: the host's kernel does all masquerading.
     pub masquerades: bool,
-    /// Whether direct server return is on: replies to clients that entered at another host leave by this port.
+    /// Whether direct server return is on: replies to clients that entered at another host leave by
+    /// this port.
     pub returns: bool,
 }
 

@@ -4,12 +4,14 @@ use dataplane::ids::SegmentId;
 use dataplane::wire::vlan::Vid;
 use thiserror::Error;
 
-/// The segments of a trunk port: an uplink to a parent device, or an endpoint that receives VLANs tagged. Segments
-/// and VLANs map one to one, so a frame can never return by the trunk that it arrived on.
+/// The segments of a trunk port: an uplink to a parent device, or an endpoint that receives VLANs
+/// tagged. Segments and VLANs map one to one, so a frame can never return by the trunk that it
+/// arrived on.
 ///
-/// Frames of other VLANs are dropped, as are untagged frames without a native segment. Frames of the native segment
-/// that carry their own tag are not sent: see [`leave`](crate::bridge::vlan::leave). So an untagged uplink carries
-/// one network, and none of the link's VLANs in either direction.
+/// Frames of other VLANs are dropped, as are untagged frames without a native segment. Frames of
+/// the native segment that carry their own tag are not sent: see
+/// [`leave`](crate::bridge::vlan::leave). So an untagged uplink carries one network, and none of
+/// the link's VLANs in either direction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Trunk {
     /// The segment of untagged frames; [`SegmentId::NONE`] if they are dropped.
@@ -172,8 +174,8 @@ mod tests {
     }
 
     proptest! {
-        /// After any sequence of changes, the trunk equals one built from the remaining segments, and both maps
-        /// agree.
+        /// After any sequence of changes, the trunk equals one built from the remaining segments,
+        /// and both maps agree.
         #[test]
         fn incrementally_changed_trunk_equals_one_built_from_scratch(
             steps in prop::collection::vec((1u16..9, prop::option::weighted(0.7, tagging())), 0..67)

@@ -18,8 +18,8 @@ pub struct Underlay {
     pub address: IpAddr,
     /// The UDP port of both ends.
     pub port: u16,
-    /// Whether outer UDP checksums are computed: always over IPv6, optionally over IPv4, and never if the port's
-    /// socket computes them.
+    /// Whether outer UDP checksums are computed: always over IPv6, optionally over IPv4, and never
+    /// if the port's socket computes them.
     pub checksum: bool,
 }
 
@@ -34,8 +34,8 @@ pub struct Tunnel {
     pub hops: Vec<Template>,
     /// The outbound SAs. Without them, packets of encrypted networks are dropped.
     pub sealing: Option<Arc<OutboundSet>>,
-    /// The MTU of cleartext networks, if the peer also has encrypted ones. The port's MTU is then that of the
-    /// encrypted ones.
+    /// The MTU of cleartext networks, if the peer also has encrypted ones. The port's MTU is then
+    /// that of the encrypted ones.
     pub clear_mtu: Option<Mtu>,
 }
 

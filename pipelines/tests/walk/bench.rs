@@ -170,7 +170,8 @@ pub(crate) const UNDERLAY: PortId = PortId(8);
 pub(crate) const TUNNELS: [PortId; 2] = [PortId(10), PortId(11)];
 /// A network's punt limit in packets per second. The burst is a tenth of that.
 pub(crate) const PUNTS_PER_SECOND: u64 = 670;
-/// Hash seeds for the FDB. They use all 64 bits, since small seeds would put all addresses into one bucket.
+/// Hash seeds for the FDB. They use all 64 bits, since small seeds would put all addresses into one
+/// bucket.
 const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 const MEMORY: Geometry = Geometry { owners: 1, small: 257, runs: 67 };
 
@@ -179,7 +180,8 @@ impl Bench {
         Self::with(|_| ())
     }
 
-    /// Creates a switch with the secured, learning and isolated networks, after applying `change` to its tables.
+    /// Creates a switch with the secured, learning and isolated networks, after applying `change`
+    /// to its tables.
     pub(crate) fn with(change: impl FnOnce(&mut Tables)) -> Self {
         let pool = Arena::create(MEMORY).unwrap().remove(0);
         let lines = SharedLines::create("walk-fdb", fdb::LAYOUT, 64).unwrap();
@@ -233,7 +235,8 @@ impl Bench {
         self.engine.pipeline()
     }
 
-    /// Aborts the NAT connections that `keep` rejects, and returns how many of them were established.
+    /// Aborts the NAT connections that `keep` rejects, and returns how many of them were
+    /// established.
     pub(crate) fn abort_nat(&mut self, keep: impl Fn(&Connection) -> bool) -> usize {
         self.engine.pipeline().state().connections.abort(self.now.tick(), keep).len()
     }
@@ -269,7 +272,8 @@ impl Bench {
         *end = far_end;
     }
 
-    /// Receives packets on the underlay, each of which may hold several datagrams (UDP GRO), and asserts that nothing is allocated.
+    /// Receives packets on the underlay, each of which may hold several datagrams (UDP GRO), and
+    /// asserts that nothing is allocated.
     pub(crate) fn send_datagram_batches(&mut self, frames: &[(Vec<u8>, Offload)]) -> Outcome {
         self.new_drops();
         let mut packets = Vec::with_capacity(BATCH);
@@ -317,7 +321,8 @@ impl Bench {
         self.receive(&vxlan_from(PEERS[0], inner))
     }
 
-    /// Sends a frame that is too long, checks the ICMP error that returns, and returns the MTU in it.
+    /// Sends a frame that is too long, checks the ICMP error that returns, and returns the MTU in
+    /// it.
     pub(crate) fn reported_mtu(&mut self, port: u16, frame: &[u8]) -> u16 {
         crate::too_big::reported_mtu(&self.send(port, frame).only(port), frame)
     }

@@ -1,4 +1,5 @@
-//! Random tables, changes and packets give the same bytes, ports and counters with and without the flow cache.
+//! Random tables, changes and packets give the same bytes, ports and counters with and without the
+//! flow cache.
 
 use proptest::prelude::*;
 
@@ -32,13 +33,15 @@ pub(crate) fn conntrack_state(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 
 
 #[test]
 fn forwarding_is_identical_with_and_without_the_flow_cache() {
-    // Start each round with new switches, because the misses of one round make a switch pause its flow cache.
+    // Start each round with new switches, because the misses of one round make a switch pause its
+    // flow cache.
     let mut steps = samples(any_step());
     let hits: u64 = (0..ROUNDS).map(|_| compare_cached(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
 
-/// Runs the steps with and without the flow cache, asserts equal results, and returns the number of cache hits.
+/// Runs the steps with and without the flow cache, asserts equal results, and returns the number of
+/// cache hits.
 fn compare_cached(steps: impl Iterator<Item = Step>) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(add_routing));
     benches[1].switch().disable_cache();
@@ -87,7 +90,8 @@ fn port_scan_temporarily_disables_the_flow_cache() {
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
         cache_hits(bench) - hits_before
     };
-    // Only 8 of 10 packets hit: the first creates the conntrack entry, and the second fills the flow cache.
+    // Only 8 of 10 packets hit: the first creates the conntrack entry, and the second fills the
+    // flow cache.
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 8);
     (2..6000).for_each(|port| _ = bench.send(0, &datagram_to(port)).only(1));
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 0);
@@ -103,7 +107,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Generates packets in both directions of a few bridged, routed and load-balanced flows. Some have a corrupted header byte.
+/// Generates packets in both directions of a few bridged, routed and load-balanced flows. Some have
+/// a corrupted header byte.
 fn any_frame() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
     let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flags = prop_oneof![6 => Just(ACK), 1 => control_flags];

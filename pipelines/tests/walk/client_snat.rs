@@ -38,7 +38,8 @@ fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
     packet(FROM_ROUTER, [client, PUBLISHED], protocol, b"question")
 }
 
-/// Checks a request as the backend `endpoint` receives it, and returns its source address and port after SNAT.
+/// Checks a request as the backend `endpoint` receives it, and returns its source address and port
+/// after SNAT.
 fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
     let snat_source = (V4_GATEWAY.into(), source_port(frame));
     assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
@@ -58,7 +59,8 @@ fn client_snat_uses_the_gateway_address_and_is_reversed_for_replies() {
             assert_eq!(bench.receive(&client_request(client, protocol)).only(1), rx_frame);
             let (backend, reply) = (backend_socket(1), backend_reply(1, snat_source, protocol));
             assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), client_reply(client, protocol));
-            // ICMP errors in both directions must quote the packet with the addresses that their receiver used.
+            // ICMP errors in both directions must quote the packet with the addresses that their
+            // receiver used.
             let rx_error = bench.receive(&router_error(client, protocol)).only(1);
             assert_eq!(quoted(&rx_error), [backend, snat_source]);
             let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &rx_frame);

@@ -180,7 +180,8 @@ fn storm_control_drops_excess_floods_and_recovers() {
 #[test]
 fn frame_never_leaves_by_a_port_of_another_network() {
     let mut bench = Bench::with(|tables| {
-        // Point a MAC address and the flood list at ports of another network, as after the reuse of a port number.
+        // Point a MAC address and the flood list at ports of another network, as after the reuse of
+        // a port number.
         tables.add_mac(SECURED, mac(99), PortId(3));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).push(PortId(4));
     });

@@ -53,7 +53,8 @@ fn snat_case_ips(is_v6: bool) -> [IpAddr; 3] {
     [ip(SNAT_ADDRESSES[version]), ip(REMOTE_IPS[version]), address(0, is_v6)]
 }
 
-/// Sends a packet from port 0 or 6 to the external host, checks its translation, and returns the SNAT port.
+/// Sends a packet from port 0 or 6 to the external host, checks its translation, and returns the
+/// SNAT port.
 fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bool) -> u16 {
     let [snat_address, remote, endpoint] = snat_case_ips(is_v6);
     let request = packet([mac(from), GATEWAY], [(endpoint, port), (remote, 443)], protocol, b"");
@@ -272,7 +273,8 @@ fn snat_entries_are_not_mistaken_for_service_connections() {
     }
 }
 
-/// The kernel masquerades to the host's address, so a peer would take an endpoint's VXLAN packet for one of this host.
+/// The kernel masquerades to the host's address, so a peer would take an endpoint's VXLAN packet
+/// for one of this host.
 #[test]
 fn endpoint_cannot_forge_vxlan_through_snat() {
     let mut bench = Bench::with(overlay_over_v4).and(add_egress_nat);

@@ -57,7 +57,8 @@ pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
     }
 }
 
-/// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no options.
+/// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no
+/// options.
 pub(crate) fn build_esp(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
     let direction = SaDirection::In(peer);
     let (headers, datagram) = clear.split_at(if is_v6 { 54 } else { 34 });
@@ -159,7 +160,8 @@ fn sa_authorizes_only_the_endpoints_of_its_peer() {
     peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
     let mut forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
-    // The packet is still dropped with the first peer's outer source address, because the SA identifies the sender.
+    // The packet is still dropped with the first peer's outer source address, because the SA
+    // identifies the sender.
     forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     forged_packet[26..30].copy_from_slice(&[192, 0, 2, 12]);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
@@ -282,7 +284,8 @@ fn gso_packet_leaves_as_encrypted_segments() {
     assert_eq!(payload, frame[54..]);
 }
 
-/// The GSO packet has more segments than the transmit queue or the pool holds, so the queue is flushed during segmentation.
+/// The GSO packet has more segments than the transmit queue or the pool holds, so the queue is
+/// flushed during segmentation.
 #[test]
 fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
     const SEGMENTS: usize = 321;
@@ -324,8 +327,8 @@ fn sequence_numbers_survive_table_updates() {
     }
 }
 
-/// As in a real rekey: the receiver installs the new SA first, then the sender switches, and the old SA stays for
-/// packets in flight.
+/// As in a real rekey: the receiver installs the new SA first, then the sender switches, and the
+/// old SA stays for packets in flight.
 #[test]
 fn rekeying_loses_no_packet() {
     const ROUNDS: usize = 20;

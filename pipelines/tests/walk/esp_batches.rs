@@ -89,7 +89,8 @@ fn batched_esp_transmit_gives_the_same_bytes_and_counters_as_unbatched() {
     for is_v6 in [false, true] {
         let (mut unbatched, mut batched) = (Link::new(is_v6), Link::new(is_v6));
         batched.peer.send_batches_on(UNDERLAY);
-        // The lengths cover every ESP padding of the last segment, full last segments, encryption group boundaries, and several buffers.
+        // The lengths cover every ESP padding of the last segment, full last segments, encryption
+        // group boundaries, and several buffers.
         for len in [1_301, 2_599, 2_600, 3_902, 5_199, 5_200, 5_201, 10_400, 65_400] {
             let (frame, offload) = gso_packet(0, len);
             let expected = unbatched.peer.send_with(0, &frame, offload);
@@ -145,7 +146,8 @@ fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
 
 #[test]
 fn merging_does_not_repair_a_segment_with_a_bad_checksum() {
-    // Corrupts the inner IPv4 header checksum or a payload byte, in the first, a middle and the last segment.
+    // Corrupts the inner IPv4 header checksum or a payload byte, in the first, a middle and the
+    // last segment.
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
         frames[index][offset] ^= 1;

@@ -1,5 +1,5 @@
-//! Differential test: random batches must give the same output and counters with the fast path, the flow cache and offload as on a traced
-//! switch, which uses only the slow path.
+//! Differential test: random batches must give the same output and counters with the fast path, the
+//! flow cache and offload as on a traced switch, which uses only the slow path.
 
 use proptest::prelude::*;
 
@@ -25,7 +25,8 @@ enum Step {
 
 #[derive(Debug, Clone)]
 struct Frame {
-    /// Indices that select the source endpoint among those of the ingress port, and the destination among those of the network.
+    /// Indices that select the source endpoint among those of the ingress port, and the destination
+    /// among those of the network.
     endpoints: [usize; 2],
     is_v6: bool,
     ports: [u16; 2],
@@ -100,7 +101,8 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
 }
 
 impl Frame {
-    /// Builds the frame as it arrives at `port`. With a sequence number, a peer's frame is encrypted.
+    /// Builds the frame as it arrives at `port`. With a sequence number, a peer's frame is
+    /// encrypted.
     fn build(&self, port: u8, hosts: Hosts, sequence_number: Option<u32>) -> (Vec<u8>, Offload) {
         let is_remote = u16::from(port) == UNDERLAY.0;
         let (sources, network): (&[u8], &[u8]) = match port {
@@ -120,7 +122,8 @@ impl Frame {
             frame = vxlan(hosts.1[usize::from(from - 70)], hosts.0, VNI, &frame);
             let outer_len = frame.len() - inner_len;
             csum_start += u16::try_from(outer_len).unwrap();
-            // Clear the outer UDP checksum, so that the corruption reaches the inner frame's parser.
+            // Clear the outer UDP checksum, so that the corruption reaches the inner frame's
+            // parser.
             frame[outer_len - 10..outer_len - 8].fill(0);
         }
         corrupt(&mut frame, self.damage);

@@ -77,7 +77,8 @@ pub(crate) fn source_port(frame: &[u8]) -> u16 {
     u16::from_be_bytes([frame[offset], frame[offset + 1]])
 }
 
-/// The sum of the pseudo-header of an untagged frame without IP options, and the offset of its payload.
+/// The sum of the pseudo-header of an untagged frame without IP options, and the offset of its
+/// payload.
 pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
     let (addresses, protocol, start) =
         if frame[12] == 8 { (26..34, 23, 34) } else { (22..54, 20, 54) };
@@ -85,7 +86,8 @@ pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
     (Sum::of(&frame[addresses]).combine(Sum::word(frame[protocol].into())).combine(length), start)
 }
 
-/// Gives a TCP or UDP packet a partial checksum, as a sender with checksum offload does. `offset` is that of the checksum field.
+/// Gives a TCP or UDP packet a partial checksum, as a sender with checksum offload does. `offset`
+/// is that of the checksum field.
 pub(crate) fn with_partial_checksum(mut frame: Vec<u8>, offset: u16) -> (Vec<u8>, Offload) {
     let (sum, start) = pseudo_header(&frame);
     frame[usize::from(start + offset)..][..2].copy_from_slice(&sum.fold().to_bytes());
@@ -155,7 +157,8 @@ pub(crate) fn arp_request(from: u8, target: [u8; 4]) -> Vec<u8> {
     arp(ArpOperation::REQUEST, mac(from), (mac(from), v4(from)), target)
 }
 
-/// Asserts that a frame is an ARP reply. Returns its MAC and IP addresses, each with the sender's first.
+/// Asserts that a frame is an ARP reply. Returns its MAC and IP addresses, each with the sender's
+/// first.
 #[track_caller]
 pub(crate) fn arp_reply(frame: &[u8]) -> ([MacAddr; 2], [[u8; 4]; 2]) {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
@@ -288,8 +291,8 @@ pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
     crate::vlan::with_tags(frame, &Vec::from_iter(types.iter().map(|&ethertype| (ethertype, 7))))
 }
 
-/// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option
-/// that receivers skip.
+/// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one
+/// unknown option that receivers skip.
 pub(crate) fn with_dest_options(frame: &[u8], units: u8) -> Vec<u8> {
     let options_len = 8 * usize::from(units);
     let mut new_frame = frame[..54].to_vec();

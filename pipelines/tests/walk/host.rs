@@ -7,7 +7,8 @@ use crate::prelude::*;
 
 const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
 
-/// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another network.
+/// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another
+/// network.
 pub(crate) fn add_routes(tables: &mut Tables) {
     let subnets = [("10.0.9.0", 24, GATEWAYS[0]), ("fd00:9::", 64, GATEWAYS[1])];
     let to_route = |(net, len, gateway)| (Subnet::new((ip(net), len), Some(ip(gateway))), SECURED);
@@ -62,7 +63,8 @@ fn network_with_a_duplicate_subnet_uses_snat() {
     let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&frame));
     let reply = packet(FROM_HOST, [remote, snat_socket], UDP, b"!");
     assert_eq!(bench.send(HOST, &reply).ports(), [6]);
-    // This network cannot reach the host, because the host's route to the same subnet leads to the other network.
+    // This network cannot reach the host, because the host's route to the same subnet leads to the
+    // other network.
     let to_host = packet([mac(6), GATEWAY], [endpoint, (ip(GATEWAYS[0]), 80)], TCP, b"");
     assert_eq!(bench.send(6, &to_host).ports(), [0_u16; 0]);
 }

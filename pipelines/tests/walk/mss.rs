@@ -92,8 +92,8 @@ fn trace_shows_the_clamped_mss() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(257))]
 
-    /// For any options, each MSS that etherparse finds is lowered, nothing else changes, and the checksum stays
-    /// valid.
+    /// For any options, each MSS that etherparse finds is lowered, nothing else changes, and the
+    /// checksum stays valid.
     #[test]
     fn clamping_handles_arbitrary_tcp_options(
         words in prop::collection::vec(any_option_word(), 0..=10),

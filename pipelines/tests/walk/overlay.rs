@@ -129,7 +129,8 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
         assert_eq!(bench.receive(&packet).only(1), remote_datagram());
         let inner_frame = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
-        // Clear the UDP checksum, so that a reserved VXLAN bit can be set. Such packets are dropped, as by the kernel's VXLAN device.
+        // Clear the UDP checksum, so that a reserved VXLAN bit can be set. Such packets are
+        // dropped, as by the kernel's VXLAN device.
         let udp_offset = packet.len() - inner_frame.len() - 16;
         packet[udp_offset + 6..udp_offset + 8].fill(0);
         assert_eq!(bench.receive(&packet).only(1), inner_frame);
@@ -216,7 +217,8 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     assert_eq!(reply[54], 136, "an advertisement");
     assert_eq!(reply[6..12], mac(71).0);
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
-    // A peer's ARP request is flooded and not answered, since the peer has already failed to resolve it.
+    // A peer's ARP request is flooded and not answered, since the peer has already failed to
+    // resolve it.
     assert_eq!(bench.receive_from_peer(&arp_request(70, v4(71))).ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
     bench.change(|tables| tables.add_neighbors(SECURED, mac(0), &[v4(0).into()]));
@@ -242,7 +244,8 @@ fn gso_packet_is_segmented_with_complete_checksums() {
 #[test]
 fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     let mut bench = Bench::with(overlay_over_v4);
-    // The expected ECN value, indexed by outer and then inner ECN. An outer CE on an inner Not-ECT packet is dropped instead.
+    // The expected ECN value, indexed by outer and then inner ECN. An outer CE on an inner Not-ECT
+    // packet is dropped instead.
     let ecn_table = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
         let packet = vxlan_from(PEERS[0], &with_tos(remote_datagram(), 0xb8 | inner_ecn));

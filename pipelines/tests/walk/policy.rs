@@ -150,7 +150,8 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
             assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).dropped, ["denied"]);
             assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).dropped, ["denied"]);
         }
-        // Once the rules allow the outbound connection, its mid-stream replies pass, although conntrack has no entry for it.
+        // Once the rules allow the outbound connection, its mid-stream replies pass, although
+        // conntrack has no entry for it.
         bench.change(|tables| set_acl(tables, 0, &outbound_ssh));
         assert_eq!(bench.send(1, &ssh_segment(false, b"hello")).ports(), [0]);
         assert_eq!(bench.send(0, &ssh_segment(true, b"hello")).ports(), [1]);
@@ -160,7 +161,8 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
     assert_eq!(bench.send(1, &ssh_segment(false, b"")).dropped, ["denied"]);
 }
 
-/// A mid-stream segment from the lower port counts as a reply of an untracked connection, which must not let a SYN through.
+/// A mid-stream segment from the lower port counts as a reply of an untracked connection, which
+/// must not let a SYN through.
 #[test]
 fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     for is_v6 in [false, true] {
@@ -169,7 +171,8 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
         let [syn, ack] =
             [&b""[..], b"odd"].map(|payload| packet([mac(1), mac(0)], tuple, TCP, payload));
         assert_eq!(bench.send(1, &ack).ports(), [0]);
-        // Two evasions: a SYN in a first fragment, and a first fragment that ends before the TCP flags but has an ACK flag in its padding.
+        // Two evasions: a SYN in a first fragment, and a first fragment that ends before the TCP
+        // flags but has an ACK flag in its padding.
         let evasive_frames = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
         for frame in [&syn].into_iter().chain(&evasive_frames) {
             assert_eq!(bench.send(1, frame).dropped, ["denied"], "{frame:02x?}");
@@ -191,7 +194,8 @@ fn spoofed_reply_does_not_admit_a_later_syn() {
     assert!(!is_delivered([attacker, victim], b""));
 }
 
-/// Turns a packet into a first fragment with `bytes` bytes of payload. The rest stays in the frame as padding.
+/// Turns a packet into a first fragment with `bytes` bytes of payload. The rest stays in the frame
+/// as padding.
 fn first_fragment(original: &[u8], bytes: u8) -> Vec<u8> {
     let mut frame = original.to_vec();
     if original[12] == 8 {
@@ -347,7 +351,8 @@ impl Model {
 }
 
 proptest! {
-    /// For any order of rule changes and packets, the result equals a linear scan of the rules for each packet.
+    /// For any order of rule changes and packets, the result equals a linear scan of the rules for
+    /// each packet.
     #[test]
     fn acl_agrees_with_a_reference_model(events in prop::collection::vec(any_event(), 1..257)) {
         let mut endpoints: [Model; 3] = Default::default();

@@ -1,4 +1,5 @@
-//! Published ports: an external client, the host that it connects to (the ingress host), and a local or remote backend.
+//! Published ports: an external client, the host that it connects to (the ingress host), and a
+//! local or remote backend.
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
@@ -117,7 +118,8 @@ fn remote_backend_sees_the_external_clients_source_address() {
     }
 }
 
-/// The backend's host sends its reset probe (a SYN-ACK) first. A Linux client ignores a second probe for half a second.
+/// The backend's host sends its reset probe (a SYN-ACK) first. A Linux client ignores a second
+/// probe for half a second.
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     let (mut entry, mut remote) = two_hosts();

@@ -1,4 +1,5 @@
-//! Published ports whose traffic arrives through the host's kernel, which DNATs it to a placeholder address.
+//! Published ports whose traffic arrives through the host's kernel, which DNATs it to a placeholder
+//! address.
 
 use pipelines::packet::address::Address;
 use pipelines::tables::host::{Entry, alias};
@@ -11,7 +12,8 @@ fn dnat_target(slot: u32) -> IpAddr {
     Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
 }
 
-/// Sets the address that identifies this host in relayed packets, in place of the kernel's default DNAT target.
+/// Sets the address that identifies this host in relayed packets, in place of the kernel's default
+/// DNAT target.
 fn set_entry_address(tables: &mut Tables, address: Address) {
     add_shared_link(tables);
     Arc::make_mut(&mut tables.host).entries =
@@ -82,7 +84,8 @@ fn packet_quoted_in_an_icmp_error_is_translated() {
     assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)), (&TO_HOST[1].0[..], [CLIENT, dnat_socket]));
 }
 
-/// The host's kernel sends ICMP errors from its own address, for example when an outbound packet exceeds the MTU.
+/// The host's kernel sends ICMP errors from its own address, for example when an outbound packet
+/// exceeds the MTU.
 #[test]
 fn icmp_error_from_the_host_reaches_the_endpoint() {
     let mut bench =

@@ -28,7 +28,8 @@ fn arp_reply_is_flooded_if_broadcast_and_punted_if_for_the_gateway() {
     assert_eq!(bench.send(0, &reply).punted, 1);
 }
 
-/// Checks the gateway's neighbour advertisement, and returns its destination MAC and IP address and its flags.
+/// Checks the gateway's neighbour advertisement, and returns its destination MAC and IP address and
+/// its flags.
 fn parse_advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
     let icmp = Icmp::parse(frame);
     assert_eq!((icmp.macs[0], icmp.addresses[0]), (GATEWAY, V6_GATEWAY.into()));

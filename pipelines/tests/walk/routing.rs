@@ -10,7 +10,8 @@ const SUBNET2_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
 /// Unassigned addresses in the second subnets.
 const UNASSIGNED_IPS: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
 
-/// The endpoints of ports 0 and 1 are in the first subnet of each family, that of port 2 in the second.
+/// The endpoints of ports 0 and 1 are in the first subnet of each family, that of port 2 in the
+/// second.
 pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
     let subnet = if port == 2 { 10 } else { 9 };
     match is_v6 {

@@ -25,7 +25,8 @@ fn published_port_without_a_backend_rejects_clients() {
         let tuple = [(client, CLIENT.1), (ip(local), PUBLISHED_PORT)];
         let client_packet =
             |protocol, payload: &[u8]| packet(FROM_ROUTER, tuple, protocol, payload);
-        // The RST for a SYN acknowledges one byte. The RST for an ACK uses the acknowledged number as its sequence number.
+        // The RST for a SYN acknowledges one byte. The RST for an ACK uses the acknowledged number
+        // as its sequence number.
         assert_eq!(bench.relay(&client_packet(TCP, b"")), expected_rst(local, client, 0, Some(2)));
         assert_eq!(bench.relay(&client_packet(TCP, b"odd")), expected_rst(local, client, 7, None));
         let probe = client_packet(UDP, b"odd");
@@ -77,7 +78,8 @@ fn rst_is_not_answered_and_rejections_are_rate_limited() {
     assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
 }
 
-/// The ingress host does not know yet that the backend is gone, and relays the rejection to the client.
+/// The ingress host does not know yet that the backend is gone, and relays the rejection to the
+/// client.
 #[test]
 fn rejection_by_the_backend_host_returns_through_the_ingress_host() {
     for protocol in [TCP, UDP] {

@@ -180,7 +180,8 @@ fn a_network_that_lacks_records_rejects_nothing_and_keeps_forwarding() {
 #[test]
 fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
-        // Add a service at the client's source port, so that the hairpin reply looks like a request to it.
+        // Add a service at the client's source port, so that the hairpin reply looks like a request
+        // to it.
         let listener = Listener { protocol, socket: socket((ip(vip), 1_000)) };
         let other_service = (listener, service(vip, protocol, &[(1, 1)]).1);
         let services = [service(vip, protocol, &[(0, 1)]), other_service];
@@ -198,7 +199,8 @@ fn endpoint_reaches_itself_through_a_vip() {
     }
 }
 
-/// One source port connects through two VIPs and directly, and the backend must see three different source ports.
+/// One source port connects through two VIPs and directly, and the backend must see three different
+/// source ports.
 #[test]
 fn clashing_connections_to_one_backend_get_distinct_source_ports() {
     for protocol in [TCP, UDP] {
@@ -206,7 +208,8 @@ fn clashing_connections_to_one_backend_get_distinct_source_ports() {
         let mut bench = Bench::with(|tables| set_services(tables, services));
         let (client, backend) = (v4_sock(0, 1_000), v4_sock(1, 8080));
         let destinations = [(GATEWAY, VIP), (mac(1), backend), (GATEWAY, (ip(VIPS[2]), 80))];
-        // Send several packets, since the first creates the conntrack entry and the later ones look it up.
+        // Send several packets, since the first creates the conntrack entry and the later ones look
+        // it up.
         for payload in [&b""[..], b"odd", b"more"] {
             let mut source_sockets = Vec::new();
             for (dst_mac, service) in destinations {

@@ -1,5 +1,5 @@
-//! Batches that mix plain traffic with that of services, ACLs and return paths give the same bytes, counters and
-//! conntrack entries with the fast path, flow cache and offload as without them.
+//! Batches that mix plain traffic with that of services, ACLs and return paths give the same bytes,
+//! counters and conntrack entries with the fast path, flow cache and offload as without them.
 
 use dataplane::flows::{self, DeviceId};
 use pipelines::offload::{Device, Devices, Installer, Prober};
@@ -10,7 +10,8 @@ use crate::prelude::*;
 use crate::services::{all_services, with_backend_port};
 
 const STEPS: usize = 12_000;
-/// The port that leads to the host's kernel. Endpoint 0 is the client, and endpoint 1 is the server.
+/// The port that leads to the host's kernel. Endpoint 0 is the client, and endpoint 1 is the
+/// server.
 pub(crate) const HOST_PORT: u8 = 2;
 /// The server's ports. One of the first two is a service's backend port.
 const SERVER_PORTS: [u16; 3] = [8080, 5432, 443];
@@ -22,12 +23,14 @@ enum Step {
     Translated(Request, Packet),
     /// Replies to earlier requests, each selected by its index from the most recent one.
     Replies(Vec<(usize, Packet)>),
-    /// Changes the service's backend port. If the flag is set, the connections to the old port are ended too.
+    /// Changes the service's backend port. If the flag is set, the connections to the old port are
+    /// ended too.
     SetBackendPort(u16, bool),
     Rule(u8),
     /// Removes the ACLs and, unless the flag is set, the services.
     RemoveAcls(bool),
-    /// Simulates a hot restart that adopts the conntrack table. If the flag is set, its filters are rebuilt at once.
+    /// Simulates a hot restart that adopts the conntrack table. If the flag is set, its filters are
+    /// rebuilt at once.
     HotRestart(bool),
     Wait(u64),
 }
@@ -63,7 +66,8 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
             apply_change(bench, &step);
             let outcome = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
             let mut conntrack = conntrack_state(bench);
-            // Sort the ACL entries, since batched and traced packets create them in a different order, and so in different slots.
+            // Sort the ACL entries, since batched and traced packets create them in a different
+            // order, and so in different slots.
             conntrack.0[1].sort_by_key(|(entry, _)| {
                 (entry.segment, entry.protocol, entry.client, entry.service)
             });
@@ -80,7 +84,8 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     assert!(benches[0].is_traced() && host_port_frames > 20, "{host_port_frames}");
     let counts =
         benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), cache_hits(bench)]);
-    // Check that each switch has used the expected shortcuts. Offloadable packets skip the fast path, since the slow path installs flows.
+    // Check that each switch has used the expected shortcuts. Offloadable packets skip the fast
+    // path, since the slow path installs flows.
     let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = counts else {
         panic!("{counts:?}")
     };
@@ -102,7 +107,8 @@ fn only_packets_for_a_service_or_backend_take_the_slow_path() {
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
     assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
-    // The fast path rejects three packets in a row. The slow path takes one and then two, so it gets none of the plain packets.
+    // The fast path rejects three packets in a row. The slow path takes one and then two, so it
+    // gets none of the plain packets.
     assert_eq!(count_fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
     assert_eq!(count_fast(vec![balanced; 37]), 0);
 }
@@ -119,7 +125,8 @@ pub(crate) fn add_host_port(tables: &mut Tables) {
     tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
 }
 
-/// Gives ports 0, 1 and 8 offload devices on which every packet misses. `is_open` tells whether port 1 may have flows.
+/// Gives ports 0, 1 and 8 offload devices on which every packet misses. `is_open` tells whether
+/// port 1 may have flows.
 pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
     let tables = bench.tables();
     let make_device = |number: u16| Device {
@@ -167,7 +174,8 @@ fn apply_change(bench: &mut Bench, step: &Step) {
     }
 }
 
-/// A flow as the server received it: the client's and the server's address and port, and whether it is TCP.
+/// A flow as the server received it: the client's and the server's address and port, and whether it
+/// is TCP.
 #[derive(Clone, Copy)]
 struct ServerFlow(Sockets, bool);
 

@@ -124,7 +124,8 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
         let frame = tagged(&tcp(70, 1, 67), 100);
         bench.send_with(VM, &frame, partial_offload(start, 16)).assert_dropped("bad_offload");
     }
-    // A checksum offset near `u16::MAX` overflows when a tag is added. The egress port must be tagged and have offloads.
+    // A checksum offset near `u16::MAX` overflows when a tag is added. The egress port must be
+    // tagged and have offloads.
     bench.send(VM, &tagged(&udp_l2(70, 71), 100));
     let frame = tcp(1, 70, 60_000);
     bench.send_with(1, &frame, tcp4_gso(1_448, u16::MAX)).assert_dropped("bad_offload");
@@ -143,7 +144,8 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(67))]
 
-    /// From a trunk to an endpoint and on to another trunk, only the VLAN ID changes. An inner tag must not look like a priority tag.
+    /// From a trunk to an endpoint and on to another trunk, only the VLAN ID changes. An inner tag
+    /// must not look like a priority tag.
     #[test]
     fn frame_crosses_an_access_port_unchanged(mut frame in any_frame(), inner in 1u16..4095) {
         if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {

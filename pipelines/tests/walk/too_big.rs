@@ -4,8 +4,8 @@ use etherparse::{IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader};
 
 use crate::prelude::*;
 
-/// Checks the ICMP error about `original`, and returns its MTU. Its source must be the gateway or, without one, the
-/// original destination.
+/// Checks the ICMP error about `original`, and returns its MTU. Its source must be the gateway or,
+/// without one, the original destination.
 pub(crate) fn reported_mtu(error: &[u8], original: &[u8]) -> u16 {
     assert_eq!((&error[..6], &error[6..12]), (&original[6..12], &original[..6]));
     let l3 = 14 + 4 * SlicedPacket::from_ethernet(error).unwrap().vlan_ids().len();

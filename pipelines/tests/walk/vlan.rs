@@ -9,9 +9,11 @@ use pipelines::tables::trunk::{Tagging, Trunk};
 
 use crate::prelude::*;
 
-/// A virtual machine with every offload: the learning network untagged, and the secured one as VLAN 100.
+/// A virtual machine with every offload: the learning network untagged, and the secured one as
+/// VLAN 100.
 pub(crate) const VM: u16 = 4;
-/// A parent device without offloads: the learning network as VLAN 67, and the secured one as VLAN 257.
+/// A parent device without offloads: the learning network as VLAN 67, and the secured one as
+/// VLAN 257.
 pub(crate) const UPLINK: u16 = 8;
 
 pub(crate) fn vid(number: u16) -> Vid {
@@ -208,7 +210,8 @@ fn batch_with_several_vlans_is_demultiplexed() {
     assert_eq!(outcome.frames(), expected);
 }
 
-/// Double tagging: the native VLAN leaves untagged, so the sender's tag would be taken for the trunk's.
+/// Double tagging: the native VLAN leaves untagged, so the sender's tag would be taken for the
+/// trunk's.
 #[test]
 fn double_tagging_cannot_hop_vlans() {
     let mut bench = bench();

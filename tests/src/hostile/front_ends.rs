@@ -1,5 +1,6 @@
-//! The fuzz target `plugins`: requests of Docker, CNI runtimes and netavark to a daemon in this process, whose
-//! state is checked after each. It needs root, and runs in its own network and mount namespaces.
+//! The fuzz target `plugins`: requests of Docker, CNI runtimes and netavark to a daemon in this
+//! process, whose state is checked after each. It needs root, and runs in its own network and mount
+//! namespaces.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,8 @@ use tokio::task::{LocalSet, spawn_local};
 
 const RUN_DIR: &str = "/run/plugins";
 const API_SOCKET: &str = "/run/plugins/heddle.sock";
-/// The daemon's configuration. It names an existing device as the egress device, which keeps the daemon from changing the host's network
-/// stack.
+/// The daemon's configuration. It names an existing device as the egress device, which keeps the
+/// daemon from changing the host's network stack.
 const DAEMON_TOML: &str = "[host]\nstate = \"/run/plugins/state\"\napi = \"/run/plugins/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
@@ -39,8 +40,9 @@ struct Objects {
     services: BTreeMap<String, Vec<BackendTarget>>,
 }
 
-/// Sends the requests of a script, and returns their results. A request is two lines: its [target](FrontEnds::call) and its JSON body.
-/// Panics if the daemon's state is inconsistent, contradicts a reply, or differs after a restart.
+/// Sends the requests of a script, and returns their results. A request is two lines: its
+/// [target](FrontEnds::call) and its JSON body. Panics if the daemon's state is inconsistent,
+/// contradicts a reply, or differs after a restart.
 pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     let lines: Vec<_> = script.lines().collect();
     let run_requests = || {
@@ -63,7 +65,8 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     netns::isolated(run_requests).expect("it needs root")
 }
 
-/// Mounts empty directories for state and BPF pins, visible only to this thread and the threads that it starts.
+/// Mounts empty directories for state and BPF pins, visible only to this thread and the threads
+/// that it starts.
 fn hide_host_files() {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
@@ -74,7 +77,8 @@ fn hide_host_files() {
     fs::write(Path::new(RUN_DIR).join("heddle.toml"), DAEMON_TOML).unwrap();
 }
 
-/// Runs a daemon on another thread while `work` executes. `work` gets a function that returns the daemon's current objects.
+/// Runs a daemon on another thread while `work` executes. `work` gets a function that returns the
+/// daemon's current objects.
 fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
     let ((request_tx, requests), (reply_tx, replies)) = (unbounded_channel(), mpsc::channel());
     thread::scope(move |scope| {
@@ -83,7 +87,8 @@ fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
             request_tx.send(()).unwrap();
             replies.recv().unwrap()
         };
-        // Waits for the daemon to start: its API socket exists once it has answered this first query.
+        // Waits for the daemon to start: its API socket exists once it has answered this first
+        // query.
         fetch_objects();
         let result = work(&fetch_objects);
         drop(request_tx);
@@ -124,7 +129,8 @@ impl Objects {
         }
     }
 
-    /// Checks that the daemon's objects are consistent, and agree with the result of the last request.
+    /// Checks that the daemon's objects are consistent, and agree with the result of the last
+    /// request.
     fn assert_consistent(&self, before: &Self, result: &Result<Effect, String>) {
         let mut used_addresses = BTreeSet::new();
         for (name, (network, addresses)) in &self.endpoints {

@@ -77,13 +77,15 @@ impl Generator {
             1 => random_offload_header(random),
             _ => vnet::Header::from_offload(offload, &frame),
         };
-        // Most frames enter by the port that owns their source addresses, and the rest by a random port.
+        // Most frames enter by the port that owns their source addresses, and the rest by a random
+        // port.
         let port = if random.below(3) == 0 { random.below(usize::from(PORT_COUNT)) } else { 0 };
         let delay_secs = if random.below(1_000) == 0 { random.byte() } else { 0 };
         InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), delay_secs, header, frame }
     }
 
-    /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated independently.
+    /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated
+    /// independently.
     fn tunnel_frame(&mut self) -> InputFrame {
         let random = &mut self.random;
         let mut inner = self.remote_frames[random.below(self.remote_frames.len())].clone();
@@ -94,7 +96,8 @@ impl Generator {
         let mut frame = templates::vxlan_packet(source, vni, &inner);
         set_ecn(random, &mut frame);
         if random.below(3) == 0 {
-            // Occasionally repeats the last sequence number, skips ahead, or uses one that is far behind.
+            // Occasionally repeats the last sequence number, skips ahead, or uses one that is far
+            // behind.
             self.esp_sequence = self.esp_sequence.wrapping_add(random.choose(&[0, 1, 1, 1, 1, 67]));
             let sequence =
                 if random.below(16) == 0 { self.esp_sequence / 2 } else { self.esp_sequence };
@@ -105,7 +108,8 @@ impl Generator {
         InputFrame { port: UNDERLAY, delay_secs: 0, header, frame }
     }
 
-    /// A frame to or from a service. Consecutive frames share a client port, so some connections get established.
+    /// A frame to or from a service. Consecutive frames share a client port, so some connections
+    /// get established.
     fn service_frame(&mut self) -> InputFrame {
         let random = &mut self.random;
         let kind = random.choose(&[SegmentKind::Syn, SegmentKind::Request, SegmentKind::Response]);
@@ -123,7 +127,8 @@ impl Generator {
             3 if !matches!(kind, SegmentKind::Response) => {
                 frame[26..30].copy_from_slice(&OVER_LIMIT_CLIENT)
             }
-            // Changes the protocol to SCTP, whose ports NAT cannot remap, so that two connections to one backend clash.
+            // Changes the protocol to SCTP, whose ports NAT cannot remap, so that two connections
+            // to one backend clash.
             4 => frame[23] = protocol::SCTP,
             _ => {}
         }
@@ -201,7 +206,8 @@ fn random_vid(random: &mut Random) -> u16 {
     }
 }
 
-/// Makes an IPv4 packet a fragment: first, middle, last, or with an offset beyond the largest packet.
+/// Makes an IPv4 packet a fragment: first, middle, last, or with an offset beyond the largest
+/// packet.
 fn make_fragment(random: &mut Random, frame: &mut Vec<u8>) {
     if frame.get(12..14) == Some(&[8, 0]) && frame.len() >= 34 {
         let fragment_field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
@@ -230,7 +236,8 @@ fn random_header(random: &mut Random) -> vnet::Header {
     vnet::Header::read_from_bytes(&bytes).unwrap_or_default()
 }
 
-/// A virtio-net header with mostly valid flags and GSO types, but offsets and sizes that may not fit the frame.
+/// A virtio-net header with mostly valid flags and GSO types, but offsets and sizes that may not
+/// fit the frame.
 fn random_offload_header(random: &mut Random) -> vnet::Header {
     let mss = random.choose(&[0, 1, 2, 7, 8, 67, 536, 1_448, 9_000, 0x7fff, 0xffff]);
     let l4_start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);

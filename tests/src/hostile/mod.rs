@@ -1,5 +1,5 @@
-//! Malformed input: a frame generator, a switch on in-memory ports that processes its frames, and the entry points of
-//! the fuzz targets.
+//! Malformed input: a frame generator, a switch on in-memory ports that processes its frames, and
+//! the entry points of the fuzz targets.
 
 mod front_ends;
 mod generator;
@@ -33,11 +33,13 @@ pub struct InputFrame {
     pub frame: Vec<u8>,
 }
 
-/// The length of the header before each frame in a fuzz input: port, seconds, length and virtio-net header.
+/// The length of the header before each frame in a fuzz input: port, seconds, length and virtio-net
+/// header.
 const RECORD_HEADER_LEN: usize = 4 + vnet::HEADER_LEN;
 
 impl InputFrame {
-    /// Appends the frame to a script, the input format of the fuzz target. Panics above 65,535 bytes.
+    /// Appends the frame to a script, the input format of the fuzz target. Panics above 65,535
+    /// bytes.
     pub fn write_to(&self, script: &mut Vec<u8>) {
         let length = u16::try_from(self.frame.len()).expect("scripts hold frames of 16 bits");
         script.extend([self.port.0.to_be_bytes()[1], self.delay_secs]);
@@ -46,7 +48,8 @@ impl InputFrame {
         script.extend(&self.frame);
     }
 
-    /// Parses a fuzz input into frames. Any input is valid: port numbers wrap around, and the last frame may be truncated.
+    /// Parses a fuzz input into frames. Any input is valid: port numbers wrap around, and the last
+    /// frame may be truncated.
     pub fn parse_script(mut script: &[u8]) -> Vec<Self> {
         let mut inputs = Vec::new();
         while let Some((record, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
@@ -65,7 +68,8 @@ impl InputFrame {
     }
 }
 
-/// The fuzz target `frame`: injects the frames of a script into a switch, and checks that no buffer leaks and every frame is counted.
+/// The fuzz target `frame`: injects the frames of a script into a switch, and checks that no buffer
+/// leaks and every frame is counted.
 pub fn run_frames(script: &[u8]) {
     let mut switch = TestSwitch::create();
     switch.inject(&InputFrame::parse_script(script));
@@ -81,8 +85,8 @@ pub use protocols::dns::fuzz::ask as run_dns;
 /// The fuzz targets `datagram` and `request`, for gossip datagrams and cluster requests.
 pub use cluster::fuzz::{hear as run_gossip, serve as run_cluster_requests};
 
-/// The fuzz target `config`: parses a configuration, and compiles a valid one into tables. The error for an invalid one
-/// must name the file.
+/// The fuzz target `config`: parses a configuration, and compiles a valid one into tables. The
+/// error for an invalid one must name the file.
 pub fn run_config(text: &str) {
     match Config::parse(text, "fuzz.toml") {
         Ok(config) => {
@@ -95,7 +99,8 @@ pub fn run_config(text: &str) {
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014), a deterministic random number generator that accepts any seed.
+/// SplitMix64 (Steele, Lea, Flood 2014), a deterministic random number generator that accepts any
+/// seed.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 

@@ -64,7 +64,8 @@ pub(super) const SPI: Spi = Spi::new(0x6865_6464).unwrap();
 /// A multicast group that has members in the first network.
 pub(super) const MULTICAST_GROUP: [u8; 4] = [239, 1, 2, 3];
 
-/// VIPs in the first network. The backend of the first VIP is the endpoint on port 0; all others use the endpoint on port 1.
+/// VIPs in the first network. The backend of the first VIP is the endpoint on port 0; all others
+/// use the endpoint on port 1.
 pub(super) const VIPS: [[u8; 4]; 6] = [v4(200), v4(201), v4(202), v4(203), v4(204), v4(205)];
 
 /// A second address of the endpoint of port 0, which has exceeded its connection limit.
@@ -78,17 +79,19 @@ pub(super) const VIDS: [u16; 3] = [5, 67, 257];
 /// The size of the packet buffer pool. It is small, so that some frames exhaust it.
 const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 500, runs: 16 };
 
-/// The ring size of each port. It is small enough for the segments of a flooded GSO packet to overflow it.
+/// The ring size of each port. It is small enough for the segments of a flooded GSO packet to
+/// overflow it.
 const RING_DEPTH: usize = 300;
 
-/// A switch with three networks on in-memory ports: one with anti-spoofing, one that learns, and one that isolates its
-/// endpoints.
+/// A switch with three networks on in-memory ports: one with anti-spoofing, one that learns, and
+/// one that isolates its endpoints.
 ///
-/// One port is in no network. One network lists a port of another network and a port that does not exist, as tables may
-/// during a change. Two ports are trunks of the first two networks, one with a native VLAN.
+/// One port is in no network. One network lists a port of another network and a port that does not
+/// exist, as tables may during a change. Two ports are trunks of the first two networks, one with a
+/// native VLAN.
 ///
-/// The first network is an overlay with multicast snooping, services, and egress through the second network. Its first
-/// peer may send ESP. The second network is encrypted, and has no outbound SA.
+/// The first network is an overlay with multicast snooping, services, and egress through the second
+/// network. Its first peer may send ESP. The second network is encrypted, and has no outbound SA.
 pub struct TestSwitch {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
@@ -197,8 +200,8 @@ impl TestSwitch {
         self.drain_tx();
     }
 
-    /// Checks that no buffer has leaked, and that every frame was counted as sent, punted or dropped. The error
-    /// describes the mismatch.
+    /// Checks that no buffer has leaked, and that every frame was counted as sent, punted or
+    /// dropped. The error describes the mismatch.
     pub fn check_accounting(&mut self) -> Result<(), String> {
         let free_slots = self.engine.pool().free();
         if free_slots != (POOL_GEOMETRY.small, POOL_GEOMETRY.runs) {
@@ -319,7 +322,8 @@ fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Capabilities, A
     (far_end, capabilities, counters)
 }
 
-/// Asserts that a transmitted packet neither requests an offload that the device lacks nor exceeds the MTU.
+/// Asserts that a transmitted packet neither requests an offload that the device lacks nor exceeds
+/// the MTU.
 fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
     assert!(capabilities.takes(packet.offload), "{:?} for {capabilities:?}", packet.offload);
     // The MTU excludes up to three VLAN tags, and does not apply to GSO packets.
@@ -424,7 +428,8 @@ fn add_features(tables: &mut Tables) {
     }
 }
 
-/// Enables routing in the first two networks, with egress through the second one, also for its own traffic.
+/// Enables routing in the first two networks, with egress through the second one, also for its own
+/// traffic.
 fn add_egress(tables: &mut Tables) {
     for segment in [1, 2] {
         let routes = Routes { subnets: Vec::new(), lead_out: true };
@@ -496,7 +501,8 @@ fn add_overlay(tables: &mut Tables) {
 fn services() -> Services {
     let socket_at =
         |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVICE_PORT };
-    // The backend of the first VIP is the client itself (a hairpin). The other VIPs share one backend.
+    // The backend of the first VIP is the client itself (a hairpin). The other VIPs share one
+    // backend.
     let backends = std::iter::once((CLIENT_V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
         let backend = Backend { socket: socket_at(address), station: mac(port), weight: 1 };

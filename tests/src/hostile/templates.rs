@@ -56,7 +56,8 @@ fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(mac(0).0, destination)
 }
 
-/// UDP/IPv4 and TCP/IPv6 frames for each payload length. `port` is the last byte of the source MAC, and `host` that of the source IP.
+/// UDP/IPv4 and TCP/IPv6 frames for each payload length. `port` is the last byte of the source MAC,
+/// and `host` that of the source IP.
 fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) -> Vec<Vec<u8>> {
     let ethernet = || PacketBuilder::ethernet2(mac(port).0, destination);
     let frames_of_len = |&len: &usize| {
@@ -216,7 +217,8 @@ pub(super) fn vxlan_packet(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
     build(|frame| ip.udp(50_000, 4789).write(frame, &payload))
 }
 
-/// A TCP segment between the client on switch port 0, whose TCP port is `port`, and a service whose backend is on switch port 1.
+/// A TCP segment between the client on switch port 0, whose TCP port is `port`, and a service whose
+/// backend is on switch port 1.
 pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec<u8> {
     let ethernet = |from: u8, to| PacketBuilder::ethernet2(mac(from).0, to);
     let request =
@@ -243,7 +245,8 @@ pub(super) fn esp_key() -> Key {
     Key::new(Cipher::Aes128Gcm, &[7; 16], [6, 7, 2, 5]).expect("sixteen bytes")
 }
 
-/// Encrypts the IP payload of `frame` as ESP (RFC 4303). The upper half of the extended sequence number is zero.
+/// Encrypts the IP payload of `frame` as ESP (RFC 4303). The upper half of the extended sequence
+/// number is zero.
 pub(super) fn encrypt_esp(number: u32, frame: &[u8]) -> Vec<u8> {
     let (headers, payload) = frame.split_at(34);
     let mut body = payload.to_vec();

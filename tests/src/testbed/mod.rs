@@ -133,7 +133,8 @@ impl Exit {
     }
 }
 
-/// Updates `switch` to track the new process whose PID is in `report`, the output of `heddle upgrade --json`. Returns the parsed report.
+/// Updates `switch` to track the new process whose PID is in `report`, the output of
+/// `heddle upgrade --json`. Returns the parsed report.
 fn track_upgrade(lab: &Lab, switch: Option<&mut Switch>, report: &str) -> Value {
     let report: Value = serde_json::from_str(report).unwrap();
     let pid = report["pid"].as_u64().unwrap().try_into().unwrap();

@@ -19,13 +19,15 @@ use crate::{
 
 pub use perf::lab::overlay::Topology as Overlay;
 
-/// Plans an overlay with one heddle host per element of `containers`, which is that host's number of containers.
+/// Plans an overlay with one heddle host per element of `containers`, which is that host's number
+/// of containers.
 pub fn overlay_hosts(containers: &[usize]) -> Plan {
     let empty_plan = Plan::new("", Underlay::default());
     containers.iter().fold(empty_plan, |plan, count| plan.host(HostKind::Heddle, *count))
 }
 
-/// Plans an overlay of two heddle hosts with one container each. The underlay has the IP version `family` and the I/O mode `io`.
+/// Plans an overlay of two heddle hosts with one container each. The underlay has the IP version
+/// `family` and the I/O mode `io`.
 pub fn overlay_pair(family: Family, io: &str) -> Plan {
     overlay_hosts(&[1, 1]).with_family(family).with_underlay(&format!("io = \"{io}\"\n"))
 }
@@ -69,7 +71,8 @@ pub trait OverlayPlan: Sized {
     fn with_underlay(self, settings: &str) -> Self {
         self.with(|plan| {
             plan.settings.underlay += settings;
-            // Reduces the packet memory, because AF_XDP pins all of it, which takes a second of CPU time at the default size.
+            // Reduces the packet memory, because AF_XDP pins all of it, which takes a second of CPU
+            // time at the default size.
             let may_use_xdp = settings.contains("af_xdp") || settings.contains("direct_return");
             if may_use_xdp && !plan.settings.host.contains("memory") {
                 plan.settings.host += "memory = \"128MiB\"\n";
@@ -95,14 +98,16 @@ impl OverlayPlan for Plan {
     }
 }
 
-/// The TOML of a service named `front`, which publishes the port `target` of one backend at the host port `published`.
+/// The TOML of a service named `front`, which publishes the port `target` of one backend at the
+/// host port `published`.
 pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
     let backends = [json!({ "address": backend })];
     service_toml("front", json!({ "vip": crate::VIP, "ports": ports, "backends": backends }))
 }
 
-/// Builds the overlay with veths instead of the plan's default TAPs, because container engines give containers veths.
+/// Builds the overlay with veths instead of the plan's default TAPs, because container engines give
+/// containers veths.
 impl TopologyPlan for Plan {
     type Topology = Overlay;
 
@@ -183,7 +188,8 @@ impl Testbed<Overlay> {
         track_upgrade(&self.lab, self.topology.switch(host), &report.to_string());
     }
 
-    /// Upgrades a host that runs another build to the binary under test, using the other build's `heddle upgrade` command.
+    /// Upgrades a host that runs another build to the binary under test, using the other build's
+    /// `heddle upgrade` command.
     pub fn upgrade_from(&mut self, host: usize, binary: &Path) {
         let mut upgrade = self.on(host).command_with(binary, "upgrade --json --binary");
         track_upgrade(&self.lab, self.topology.switch(host), &stdout_of(upgrade.arg(heddle())));
@@ -209,7 +215,8 @@ impl Testbed<Overlay> {
         self.topology.switch(host).expect("heddle is running")
     }
 
-    /// Rewrites a host's configuration file with `edit` applied to the plan's configuration. It does not reload heddle.
+    /// Rewrites a host's configuration file with `edit` applied to the plan's configuration. It
+    /// does not reload heddle.
     pub fn edit_config(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
         let toml = edit(self.configuration(host));
         self.switch(host).configure(&toml).unwrap();
@@ -231,7 +238,8 @@ impl Testbed<Overlay> {
         self.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()
     }
 
-    /// Waits until the first two hosts have negotiated keys, and installed the SAs of both directions.
+    /// Waits until the first two hosts have negotiated keys, and installed the SAs of both
+    /// directions.
     pub fn wait_for_keys(&self) {
         for client in [0, 1].map(|host| self.on(host)) {
             let key_age = || client.show("keys")["peers"][0]["age"].as_u64();
@@ -242,7 +250,8 @@ impl Testbed<Overlay> {
         }
     }
 
-    /// Like [`Self::wait_for_keys`], and then asserts that the first two containers can ping each other.
+    /// Like [`Self::wait_for_keys`], and then asserts that the first two containers can ping each
+    /// other.
     #[track_caller]
     pub fn wait_for_encryption(&self) {
         self.wait_for_keys();
@@ -284,7 +293,8 @@ impl Testbed<Overlay> {
     }
 }
 
-/// Replaces the plan's default TAPs by `default_kind`, and applies the environment variables `HEDDLE_LAYOUT` and `HEDDLE_OFFLOAD`.
+/// Replaces the plan's default TAPs by `default_kind`, and applies the environment variables
+/// `HEDDLE_LAYOUT` and `HEDDLE_OFFLOAD`.
 fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
     // Static keys are per worker, so such a plan sets its own workers.
     if plan.encryption != Some(Encryption::Given) {

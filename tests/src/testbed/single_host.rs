@@ -1,4 +1,5 @@
-//! A testbed with one host. Its methods take the name of a port, which is also that of its container.
+//! A testbed with one host. Its methods take the name of a port, which is also that of its
+//! container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,7 +50,8 @@ impl Testbed {
         Self::with_plan(Testbed::empty(), plan)
     }
 
-    /// Like [`Testbed::prepare`], for an additional host in the same test. It does not take the test lock again.
+    /// Like [`Testbed::prepare`], for an additional host in the same test. It does not take the
+    /// test lock again.
     pub fn prepare_another(&self, plan: Plan) -> Self {
         Self::with_plan(Testbed::with_lock(None), plan)
     }
@@ -116,7 +118,8 @@ impl Testbed {
         eventually(&format!("the log has `{text}`"), find_line)
     }
 
-    /// The client's and the server's namespace, and the server's address, for traffic between two ports.
+    /// The client's and the server's namespace, and the server's address, for traffic between two
+    /// ports.
     pub fn pair(&self, client: &str, server: &str, family: Family) -> Pair<'_> {
         let address = self.address(server, family);
         Pair { client: self.netns(client), server: self.netns(server), address }
@@ -198,7 +201,8 @@ impl Testbed {
         self.launch();
     }
 
-    /// Runs `heddle upgrade`. Returns its report, or its error message if the old process continues.
+    /// Runs `heddle upgrade`. Returns its report, or its error message if the old process
+    /// continues.
     pub fn upgrade(&mut self, arguments: &[&str]) -> Result<Value, String> {
         let report = self.try_run(&[&["upgrade", "--json"], arguments].concat())?;
         Ok(track_upgrade(&self.lab, self.topology.switch.as_mut(), &report))
@@ -231,7 +235,8 @@ impl Testbed {
         eventually("the parent is open", || self.port_of_kind("uplink")?.io)
     }
 
-    /// Creates a namespace and, through the API, an endpoint in it with the extra settings in `keys`. Waits until its device is up.
+    /// Creates a namespace and, through the API, an endpoint in it with the extra settings in
+    /// `keys`. Waits until its device is up.
     pub fn add_endpoint(&self, network: &str, name: &str, mut keys: Value) -> Container {
         let container = self.add_namespace(name);
         (keys["network"], keys["name"]) = (network.into(), name.into());
@@ -262,7 +267,8 @@ impl Testbed {
         }
     }
 
-    /// Connects the host's [`NIC`] by a veth to `device` in another namespace, and waits until it is up.
+    /// Connects the host's [`NIC`] by a veth to `device` in another namespace, and waits until it
+    /// is up.
     pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
         let queues = self.lab.card_queues();
         let add_veth =
@@ -273,7 +279,8 @@ impl Testbed {
         other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
     }
 
-    /// Creates a namespace whose device [`NIC_PEER`] has these addresses, and is connected to [`NIC`].
+    /// Creates a namespace whose device [`NIC_PEER`] has these addresses, and is connected to
+    /// [`NIC`].
     pub fn add_lan(&self, mtu: u32, addresses: &[IpAddr]) -> Container {
         let lan = self.add_namespace("outside");
         self.connect_nic(&lan, NIC_PEER, mtu);
@@ -307,7 +314,8 @@ impl Testbed {
     }
 
     fn configuration(&self) -> String {
-        // A port's container may not exist yet, so its namespace name is derived from the prefix in the name of the lab's directory.
+        // A port's container may not exist yet, so its namespace name is derived from the prefix in
+        // the name of the lab's directory.
         let netns_prefix = self.directory().file_name().unwrap().display();
         let private_netns = self.host().own_netns();
         self.plan()

@@ -13,7 +13,8 @@ fn send_from_second_address(
 ) {
     let (netns, address) = (testbed.netns(port), Plan::address_of(network, host, family));
     let gateway = testbed.plan().gateway(network, family);
-    // Without a neighbour entry, the kernel would send three solicitations in place of the datagrams.
+    // Without a neighbour entry, the kernel would send three solicitations in place of the
+    // datagrams.
     assert!(netns.can_ping(gateway));
     let flags = if address.is_ipv6() { "nodad" } else { "" };
     netns.sh(&format!("ip address replace {address} dev {DEVICE} {flags}"));
@@ -37,7 +38,8 @@ fn a_spoofed_source_address_is_reported_once_with_a_hint_to_disable_anti_spoofin
         plan.network("open", "anti_spoof = false").port("free", "")
     };
     let mut testbed = Testbed::start(make_plan(""));
-    // Makes the kernel send router solicitations from a link-local address that is not derived from the MAC.
+    // Makes the kernel send router solicitations from a link-local address that is not derived from
+    // the MAC.
     let sysctl_dir = format!("/proc/sys/net/ipv6/conf/{DEVICE}");
     let script = format!(
         "ip link set {DEVICE} down; echo 3 >{sysctl_dir}/addr_gen_mode; echo 1 >{sysctl_dir}/accept_ra

@@ -1,4 +1,5 @@
-//! Tests of the CLI against a running heddle: creating objects at run time, `heddle show` and `heddle stop`.
+//! Tests of the CLI against a running heddle: creating objects at run time, `heddle show` and
+//! `heddle stop`.
 
 use tests::prelude::*;
 
@@ -22,7 +23,8 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
 }
 
-/// Without `promote_secondaries`, the kernel deletes a subnet's secondary addresses with its primary one.
+/// Without `promote_secondaries`, the kernel deletes a subnet's secondary addresses with its
+/// primary one.
 #[test]
 fn an_endpoint_stays_reachable_and_keeps_its_default_route_after_an_address_change() {
     let testbed = Testbed::start(Plan::pair(""));

@@ -13,7 +13,8 @@ const LIMIT_PPS: f64 = 500.0;
 /// The number of packets that the rate limiter admits at once: its minimum burst size plus one.
 const BURST_PACKETS: f64 = 65.0;
 
-/// A flood has a bounded cost for other containers, because frames above the limit are dropped before the pipeline.
+/// A flood has a bounded cost for other containers, because frames above the limit are dropped
+/// before the pipeline.
 #[test]
 fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT_PPS}pps\"] }}");
@@ -29,14 +30,16 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
             assert_eq!(testbed.ping("a", "b", V4).lost(), 0, "{name}");
         });
         let admitted = (testbed.port("x").rx_packets - old_packets) as f64;
-        // The bound has slack, because the previous flood may have left a burst and 50 ms of frames in the queue.
+        // The bound has slack, because the previous flood may have left a burst and 50 ms of frames
+        // in the queue.
         let max_admitted =
             LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST_PACKETS;
         assert!(admitted <= max_admitted, "{name}: {admitted} admitted, {max_admitted:.0} allowed");
     }
 }
 
-/// One API client holds a hundred idle connections and another sends invalid requests; valid requests and forwarding must still work.
+/// One API client holds a hundred idle connections and another sends invalid requests; valid
+/// requests and forwarding must still work.
 #[test]
 fn invalid_api_requests_block_neither_clients_nor_traffic() {
     let testbed = Testbed::start(Plan::pair(""));

@@ -87,7 +87,8 @@ fn networks_are_isolated_from_each_other() {
     let testbed = Testbed::start(two_networks());
     for family in Family::BOTH {
         let address = testbed.address("d", family);
-        // Tries to reach the other network through the gateway, and then directly with a static neighbour entry.
+        // Tries to reach the other network through the gateway, and then directly with a static
+        // neighbour entry.
         assert!(!can_connect(&testbed.pair("a", "d", family)), "{family:?} by the gateway");
         testbed.netns("a").exec(&format!("ip route add {address} dev {DEVICE}"));
         add_static_neighbour(&testbed, "d", family);
@@ -139,7 +140,8 @@ fn a_spoofed_source_mac_is_dropped() {
     testbed.wait_for_pings("a", "b");
 }
 
-/// A partial checksum is completed after the frame has passed filtering, so it could overwrite an L4 port that was already checked.
+/// A partial checksum is completed after the frame has passed filtering, so it could overwrite an
+/// L4 port that was already checked.
 #[test]
 fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let testbed = Testbed::start(Plan::pair(""));
@@ -202,7 +204,8 @@ fn broadcast_storms_are_rate_limited() {
         delivered += read_all(&receiver, 0).len() as u64;
         delivered + testbed.drops("storm") >= 2000
     });
-    // The limiter allows a burst of 100 ms at the configured rate. ARP and ND may have used part of that burst.
+    // The limiter allows a burst of 100 ms at the configured rate. ARP and ND may have used part of
+    // that burst.
     let allowed = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
     assert!((1..=allowed).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
     // Unicast is not subject to the storm limit.

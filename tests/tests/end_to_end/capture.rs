@@ -127,7 +127,8 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
 fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     const PORT: u16 = 6767;
     let testbed = Testbed::start(Plan::pair(""));
-    // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
+    // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the
+    // datagram.
     assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
     let spoofed_ip = IpAddr::from([10, 200, 1, 67]);
     testbed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));

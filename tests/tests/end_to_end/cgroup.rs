@@ -1,10 +1,11 @@
-//! Gives container runtimes a cgroup v2 subtree without controllers. The subtree is the same on machines with cgroup v1 and v2, and also
-//! when the tests run in a container, where their own processes would keep a runtime from enabling controllers.
+//! Gives container runtimes a cgroup v2 subtree without controllers. The subtree is the same on
+//! machines with cgroup v1 and v2, and also when the tests run in a container, where their own
+//! processes would keep a runtime from enabling controllers.
 
 use tests::prelude::*;
 
-/// Replaces a machine's `/sys/fs/cgroup` by a new cgroup below `$name`. The first mount is made from a cgroup
-/// namespace, because it would otherwise reset the hierarchy's options.
+/// Replaces a machine's `/sys/fs/cgroup` by a new cgroup below `$name`. The first mount is made
+/// from a cgroup namespace, because it would otherwise reset the hierarchy's options.
 const MOUNT_SCRIPT: &str = r#"
     set -e
     unshare --cgroup mount -t cgroup2 cgroup2 /mnt
@@ -17,7 +18,8 @@ const MOUNT_SCRIPT: &str = r#"
     chmod +x in-cgroup
 "#;
 
-/// The name of a child of the test's cgroup. Dropping this removes the cgroup, so drop the machines that use it first.
+/// The name of a child of the test's cgroup. Dropping this removes the cgroup, so drop the machines
+/// that use it first.
 pub(super) struct Cgroup(String);
 
 impl Cgroup {
@@ -26,7 +28,8 @@ impl Cgroup {
         Self(format!("heddle-{}", uuid.trim()))
     }
 
-    /// Gives a machine a subtree of its own, and the command `in-cgroup`, which runs a program at its root.
+    /// Gives a machine a subtree of its own, and the command `in-cgroup`, which runs a program at
+    /// its root.
     pub(super) fn mount(&self, machine: &Machine) {
         machine.run(&format!("name={}\n{MOUNT_SCRIPT}", self.0));
     }

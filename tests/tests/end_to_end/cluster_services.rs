@@ -4,7 +4,8 @@ use tests::prelude::*;
 
 use super::cluster::*;
 
-/// Three managers with a backend each, and an external client. The first manager has created the service.
+/// Three managers with a backend each, and an external client. The first manager has created the
+/// service.
 struct Cluster {
     testbed: Testbed<Overlay>,
 }
@@ -50,7 +51,8 @@ impl Cluster {
         self.testbed.on(host).run_json(&format!("{kind} inspect {name}"))
     }
 
-    /// Connects to a host's published port. Returns the stream and the number of the backend that serves it.
+    /// Connects to a host's published port. Returns the stream and the number of the backend that
+    /// serves it.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
         let mut stream =
             connect(self.testbed.host(3), (self.testbed.host_address(host), 8080)).ok()?;
@@ -58,7 +60,8 @@ impl Cluster {
         Some((stream, backend))
     }
 
-    /// Reconnects to a host's published port until `backend` serves the connection, and returns that connection.
+    /// Reconnects to a host's published port until `backend` serves the connection, and returns
+    /// that connection.
     fn connect_to(&self, host: usize, backend: usize) -> TcpStream {
         let try_connect = || self.connect(host).filter(|(_, server)| *server == backend);
         eventually(&format!("host {host} selects backend {backend}"), try_connect).0
@@ -75,7 +78,8 @@ impl Cluster {
         });
     }
 
-    /// Sets the `isolated` flag of the hosts' ports on the underlay bridge. Isolated ports cannot reach each other.
+    /// Sets the `isolated` flag of the hosts' ports on the underlay bridge. Isolated ports cannot
+    /// reach each other.
     fn set_isolated(&self, hosts: &[usize], state: &str) {
         let bridge = self.testbed.wire().middle().unwrap();
         for host in hosts {
@@ -118,8 +122,8 @@ fn a_service_outlives_the_host_that_created_it() {
 
     cluster.testbed.restart(2, Exit::Killed);
     cluster.testbed.reconfigure(2, |text| without_objects(&text));
-    // The restart restores the original configuration file, whose static port displaces the API-created endpoint. The reload brings it
-    // back.
+    // The restart restores the original configuration file, whose static port displaces the
+    // API-created endpoint. The reload brings it back.
     wait_until("its endpoint is back", || cluster.run(2, "show ports").contains("app-2"));
     cluster.wait_for_backends(2, &[1, 2]);
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
@@ -289,7 +293,8 @@ fn a_dns_round_robin_service_without_ports_resolves_on_every_host() {
     let rows: Vec<_> = listing.lines().filter(|line| line.contains("names")).collect();
     assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{listing}");
 
-    // Adds a health check on port 81, where no backend listens yet, so only the backend that starts to listen stays in DNS.
+    // Adds a health check on port 81, where no backend listens yet, so only the backend that starts
+    // to listen stays in DNS.
     cluster.run(2, "service update names --health tcp,port=81,interval=100ms");
     serve(cluster.testbed.container(1), 81, 1);
     wait_for_names(&[address(1)]);

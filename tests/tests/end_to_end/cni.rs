@@ -40,7 +40,8 @@ fn result_address(result: &Value, index: usize) -> &str {
     result["ips"][index]["address"].as_str().unwrap().split('/').next().unwrap()
 }
 
-/// Asserts an error result (section 5 of the specification) with this code, whose message contains all of `words`.
+/// Asserts an error result (section 5 of the specification) with this code, whose message contains
+/// all of `words`.
 #[track_caller]
 pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words: &[&str]) {
     let error = result.unwrap_err();
@@ -154,7 +155,8 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     assert_error(cni_add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
     assert_error(cni_add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
-    // The first mapping creates a service and the second conflicts, so the failed ADD must remove the first service again.
+    // The first mapping creates a service and the second conflicts, so the failed ADD must remove
+    // the first service again.
     let clashing_ports = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
@@ -234,7 +236,8 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     assert_error(runtime.run("ADD", &pod_a, &plugin), 7, &["`nobody`"]);
 }
 
-/// The JSON by which netavark describes a network named `pods`, with `extra_keys` as additional options.
+/// The JSON by which netavark describes a network named `pods`, with `extra_keys` as additional
+/// options.
 fn podman_network(testbed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     let options = merge_json(json!({ "api": testbed.api(0), "mtu": "1400" }), extra_keys);
     json!({
@@ -320,7 +323,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert!(!client.exec("ip link").contains("eth0"));
     assert_error(&["setup", MISSING_NETNS], &client_request, MISSING_NETNS);
 
-    // After a reboot, no teardown runs for old containers. Their ports are freed when their namespaces are gone.
+    // After a reboot, no teardown runs for old containers. Their ports are freed when their
+    // namespaces are gone.
     assert_error(&["setup", client.path()], &setup_request("client", ports.clone()), "8080");
     Netns::remove(server.netns_name()).unwrap();
     runtime.run_netavark(&["setup", client.path()], &setup_request("client", ports)).unwrap();
@@ -427,7 +431,8 @@ fn the_bandwidth_capability_sets_rate_limits() {
     let pair = Pair { client: limited.netns(), server: peer.netns(), address };
     assert_limited(&pair, Direction::ClientSends, 40);
     assert_limited(&pair, Direction::ServerSends, 80);
-    // The transfers above only show that the rate limits are not too high, so the configured values are checked too.
+    // The transfers above only show that the rate limits are not too high, so the configured values
+    // are checked too.
     let rates = testbed.on(0).ports().into_iter().filter_map(|port| {
         let text = testbed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
         let endpoint: Value = serde_json::from_str(&text).ok()?;

@@ -23,7 +23,8 @@ fn containers_lease_their_addresses_from_the_lan() {
     host.retry("test -S /run/cni/dhcp.sock");
     host.start_heddle();
     let cni_keys = r#""parent": "eth0", "ipam": {"type": "dhcp"}"#;
-    // The first container's ADD creates the network. The second ADD finds the network, which by then has a subnet.
+    // The first container's ADD creates the network. The second ADD finds the network, which by
+    // then has a subnet.
     for container in ["a", "b"] {
         host.run(&format!("ip netns add {container}"));
         let result = host.run(&cni_command("ADD", container, cni_keys));

@@ -78,7 +78,8 @@ fn only_declared_capabilities_are_applied() {
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
-        // No plugin declares the next two capabilities, so they must not be passed on. heddle would reject both values.
+        // No plugin declares the next two capabilities, so they must not be passed on. heddle would
+        // reject both values.
         "portMappings": [{ "hostPort": 0, "containerPort": 80, "protocol": "tcp" }],
         "bandwidth": { "ingressRate": 67 },
     });
@@ -178,7 +179,8 @@ fn errors_have_the_codes_of_the_specification() {
     assert_eq!(container.link(DEVICE), None);
     cnitool.run_for_network("STATUS", None).unwrap();
 
-    // For an existing network, ADD rejects a differing security setting such as `isolated`, and accepts other differences.
+    // For an existing network, ADD rejects a differing security setting such as `isolated`, and
+    // accepts other differences.
     call("ADD", "first", netns, "eth1", no_keys()).unwrap();
     assert_error(cni_add(json!({ "isolated": true })), 7, &["`isolated` is false, not true"]);
     cni_add(json!({ "mtu": 1400 })).unwrap();

@@ -1,4 +1,5 @@
-//! `heddle show`, `trace` and `explain` display and accept container names for the endpoints that CNI and Docker create.
+//! `heddle show`, `trace` and `explain` display and accept container names for the endpoints that
+//! CNI and Docker create.
 
 use tests::prelude::*;
 

@@ -37,7 +37,8 @@ fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
     }
 }
 
-/// Mutates a byte, a word or a line of `input`. Word and line mutations usually leave text well-formed.
+/// Mutates a byte, a word or a line of `input`. Word and line mutations usually leave text
+/// well-formed.
 fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
     let is_word_byte: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
     let is_line_byte: fn(&u8) -> bool = |&byte| byte != b'\n';

@@ -1,14 +1,17 @@
-//! Ports of each kind are added and removed under load. Nothing leaks, and other ports lose no packet.
+//! Ports of each kind are added and removed under load. Nothing leaks, and other ports lose no
+//! packet.
 //!
 //! `HEDDLE_CYCLES` sets the number of cycles. The default takes a few seconds.
 
 use model::store::Store;
 use tests::prelude::*;
 
-/// Add-and-remove cycles that run before resource use is first sampled, so that one-time allocations do not count as leaks.
+/// Add-and-remove cycles that run before resource use is first sampled, so that one-time
+/// allocations do not count as leaks.
 const WARM_UP_CYCLES: usize = 2;
 
-/// The permitted growth of private memory. It is not zero, because the allocator need not return freed memory to the kernel.
+/// The permitted growth of private memory. It is not zero, because the allocator need not return
+/// freed memory to the kernel.
 const MAX_GROWTH_BYTES: u64 = 2 << 20;
 
 #[test]
@@ -33,8 +36,8 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let heap_growth = Memory::of(pid).anon_bytes.saturating_sub(old_memory.anon_bytes);
     println!("figure: heddle's own memory grew by {} KiB of {old_memory:?}", heap_growth >> 10);
     assert!(heap_growth < MAX_GROWTH_BYTES, "{heap_growth} bytes more than {old_memory:?}");
-    // The kernel frees sockets and programs only after a grace period. One matching sample is enough: a later one can include the temporary
-    // socket of a periodic check.
+    // The kernel frees sockets and programs only after a grace period. One matching sample is
+    // enough: a later one can include the temporary socket of a periodic check.
     wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut testbed, &containers));
     wait_until("the BPF programs and maps are freed", || {
         let bpf_counts = bpf.loaded_counts();
@@ -47,7 +50,8 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     assert_store_is_clean(&mut testbed);
 }
 
-/// The ports that carry background traffic. `a` and `b` are TAPs, so that their flow passes through the workers and is not offloaded.
+/// The ports that carry background traffic. `a` and `b` are TAPs, so that their flow passes through
+/// the workers and is not offloaded.
 fn background_plan() -> Plan {
     Plan::pair("").with_all_ports_as(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
@@ -104,7 +108,8 @@ fn add_and_remove(
     }
 }
 
-/// Samples until two consecutive snapshots are equal. An API connection closes some time after its response.
+/// Samples until two consecutive snapshots are equal. An API connection closes some time after its
+/// response.
 fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
     let mut previous = sample();
     eventually("heddle becomes idle", || {
@@ -114,7 +119,8 @@ fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
     })
 }
 
-/// Stops heddle, and asserts that its state store has no record of the removed ports except their quarantined addresses.
+/// Stops heddle, and asserts that its state store has no record of the removed ports except their
+/// quarantined addresses.
 fn assert_store_is_clean(testbed: &mut Testbed) {
     testbed.stop(Exit::Stopped);
     let state = Store::open(&testbed.directory().join("state")).unwrap().load().unwrap();
@@ -124,7 +130,8 @@ fn assert_store_is_clean(testbed: &mut Testbed) {
     let ports: Vec<&str> = aliases.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
     let expected = ["_host.web", "_outside"].into_iter().chain(testbed.plan().ports());
     assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
-    // Every port has one lease per IP version, except the network's host port, which uses the gateway's addresses.
+    // Every port has one lease per IP version, except the network's host port, which uses the
+    // gateway's addresses.
     let active_leases = state.leases.iter().filter_map(|record| record.lease.as_ref());
     let active_leases = active_leases.filter(|lease| lease.rests_until.is_none()).count();
     assert_eq!(active_leases, Family::BOTH.len() * (ports.len() - 1), "{:?}", state.leases);

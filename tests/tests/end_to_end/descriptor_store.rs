@@ -1,4 +1,5 @@
-//! heddle's sockets outlive it in the service manager's descriptor store, so that packets and DNS queries wait for the next process.
+//! heddle's sockets outlive it in the service manager's descriptor store, so that packets and DNS
+//! queries wait for the next process.
 
 use tests::prelude::*;
 
@@ -176,13 +177,15 @@ impl Supervised {
         self.testbed.wait_until_running();
     }
 
-    /// Makes `a` resolve `b` and the gateway. Otherwise its packets would wait in its own kernel, with or without the store.
+    /// Makes `a` resolve `b` and the gateway. Otherwise its packets would wait in its own kernel,
+    /// with or without the store.
     fn resolve_neighbors(&self) {
         self.testbed.netns("a").wait_for_ping(self.testbed.address("b", V4));
         self.testbed.netns("a").wait_for_ping(self.testbed.plan().gateway(1, V4));
     }
 
-    /// Waits until the store has the queues of every port and the DNS sockets of every container, and nothing else.
+    /// Waits until the store has the queues of every port and the DNS sockets of every container,
+    /// and nothing else.
     fn wait_for_store(&self) {
         let plan = self.testbed.plan();
         let workers = self.testbed.rows("workers").len();
@@ -191,7 +194,8 @@ impl Supervised {
             Kind::Tap => workers + DNS_DESCRIPTORS,
             _ => workers,
         };
-        // The host has two TAPs: that of the network, and the shared link. One more descriptor is the journal of DNS queries.
+        // The host has two TAPs: that of the network, and the shared link. One more descriptor is
+        // the journal of DNS queries.
         let expected = 2 * workers + 1 + plan.ports().map(descriptors_of).sum::<usize>();
         wait_for_eq("the stored descriptors", &expected, || self.supervisor.names().len());
     }

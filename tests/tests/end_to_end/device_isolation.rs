@@ -1,4 +1,5 @@
-//! What is behind a port of kind `device` reaches only heddle, not the stack of the device's namespace.
+//! What is behind a port of kind `device` reaches only heddle, not the stack of the device's
+//! namespace.
 
 use tests::prelude::*;
 

@@ -1,4 +1,5 @@
-//! A port's device is set down, changed, renamed or deleted. heddle detects it, recovers, and is idle afterwards.
+//! A port's device is set down, changed, renamed or deleted. heddle detects it, recovers, and is
+//! idle afterwards.
 
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Ledger, Pool};
@@ -89,7 +90,8 @@ fn a_new_device_with_the_same_name_replaces_the_old_one() {
     assert_idle(&mut testbed, Kind::DeviceXdp, 1);
 }
 
-/// After a crash, the pinned XDP program drops the port's frames until the next process can bind the queue.
+/// After a crash, the pinned XDP program drops the port's frames until the next process can bind
+/// the queue.
 #[test]
 fn frames_do_not_leak_to_the_host_while_another_socket_holds_the_af_xdp_queue() {
     let kind = Kind::DeviceXdp;
@@ -163,8 +165,8 @@ fn a_port_waits_for_its_deleted_device_to_return() {
     }
 }
 
-/// A device can enable more queues later, even more than there are workers. The kernel refuses to disable a queue that
-/// has an AF_XDP socket.
+/// A device can enable more queues later, even more than there are workers. The kernel refuses to
+/// disable a queue that has an AF_XDP socket.
 #[test]
 fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
@@ -173,7 +175,8 @@ fn traffic_is_received_on_device_queues_that_are_enabled_at_run_time() {
         let mut reopen_count = 0;
         let queue_counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in queue_counts {
-            // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
+            // A veth with XDP needs at least as many receive queues as its peer has transmit
+            // queues.
             let veth_ends = [(&netns, &*switch_end.name), (testbed.netns("b"), DEVICE)];
             let is_increase =
                 netns.inside(|| ethtool::queues(&switch_end.name)).unwrap().receive < queues;
@@ -272,8 +275,8 @@ fn wait_for_new_device(testbed: &Testbed) {
     wait_for_traffic(testbed);
 }
 
-/// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own changes to devices trigger
-/// no further work.
+/// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own
+/// changes to devices trigger no further work.
 fn assert_idle(testbed: &mut Testbed, kind: Kind, reopen_count: usize) {
     const IDLE_PERIOD: Duration = Duration::from_secs(1);
     let log = eventually("the log reports the reopened device", || {
@@ -293,7 +296,8 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
         let mut testbed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
         testbed.stop(Exit::Killed);
-        // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
+        // Simulates a crash after heddle created the veth, and before it set the aliases of its
+        // ends.
         let container_end = testbed.link("b").expect("heddle's device");
         let (private_netns, switch_end) = heddle_end(&testbed, kind);
         private_netns.with_netlink(|netlink| netlink.set_alias(switch_end.index, ""));
@@ -307,7 +311,8 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
     }
 }
 
-/// XDP cannot see a VLAN tag that is offloaded to packet metadata, so heddle would assign the frame to the wrong VLAN.
+/// XDP cannot see a VLAN tag that is offloaded to packet metadata, so heddle would assign the frame
+/// to the wrong VLAN.
 #[test]
 fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
     let testbed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethXdp));

@@ -174,7 +174,8 @@ fn a_published_port_forwards_to_its_container() {
     [8080, 8081].into_iter().for_each(download_via);
 }
 
-/// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
+/// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns
+/// the network's subnet.
 fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
     let testbed = start_cluster(plan, without_objects);
     let engines = [0, 1].map(|host| Engine::start(&testbed, host));
@@ -212,7 +213,8 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     assert_contains(&error, "--ipam-opt");
     engines[1].run("rm --force fixed");
 
-    // When the second host removes its Docker network, the cluster's network remains, because the first host created it.
+    // When the second host removes its Docker network, the cluster's network remains, because the
+    // first host created it.
     engines[1].run("rm --force server-1");
     engines[1].run("network rm web");
     assert!(testbed.on(1).run("network ls").contains("web"));
@@ -369,7 +371,8 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     let mut calls = engine.proxy().take_completed();
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
-    // The concurrent starts saturated all cores, so the plugin call latency of a single container start is measured too.
+    // The concurrent starts saturated all cores, so the plugin call latency of a single container
+    // start is measured too.
     engine.run_container("late", "web", &[], &SLEEP);
     let slowest_call = engine.proxy().take_completed().into_iter().max().unwrap();
     println!(

@@ -1,11 +1,13 @@
-//! Runs common `docker network create` command lines unmodified, on a host without a heddle configuration file. The results are compared
-//! with Docker's built-in drivers where the kernel supports those.
+//! Runs common `docker network create` command lines unmodified, on a host without a heddle
+//! configuration file. The results are compared with Docker's built-in drivers where the kernel
+//! supports those.
 
 use tests::prelude::*;
 
 /// A command that starts an HTTP server on port 80, which replies with the client's address.
 const START_SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
-/// A command that creates the namespace `lan` at 192.168.57.1, connected by a veth to the host's `eth2`.
+/// A command that creates the namespace `lan` at 192.168.57.1, connected by a veth to the host's
+/// `eth2`.
 const CREATE_LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer name eth0 netns lan && \
                    ip -n lan link set eth0 up && ip -n lan address add 192.168.57.1/24 dev eth0";
 const BRIDGE_ARGS: &str = "-o com.docker.network.bridge.name=brnet brnet";
@@ -19,7 +21,8 @@ fn start() -> Testbed<Lan<2>> {
     testbed
 }
 
-/// The routes of the container `web`, and the source address that the server sees for each pair of client and URL.
+/// The routes of the container `web`, and the source address that the server sees for each pair of
+/// client and URL.
 fn probe_report(host: &Machine, requests: &[(&str, &str)]) -> String {
     host.retry("docker exec web wget -qO- 127.0.0.1");
     let mut report = host.run("docker exec web ip route | sed 's/ *$//'");
@@ -102,7 +105,8 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
     assert_contains(&expected, "lan 192.168.57.2: 192.168.57.1\n");
     assert_eq!(actual, expected);
 
-    // The kernel may lack VLAN devices, so heddle endpoints on the other host act as the routers of the VLANs.
+    // The kernel may lack VLAN devices, so heddle endpoints on the other host act as the routers of
+    // the VLANs.
     peer.start_heddle();
     for vlan in [10, 20] {
         peer.run(&format!(

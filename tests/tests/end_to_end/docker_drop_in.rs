@@ -215,7 +215,8 @@ fn networks_and_options_of_dockers_own_drivers_work() {
     assert!(!hosts.run("heddle show networks").contains("eth0"));
 }
 
-/// The kernel need not have SCTP sockets, so both ends of the handshake's first half are raw sockets.
+/// The kernel need not have SCTP sockets, so both ends of the handshake's first half are raw
+/// sockets.
 #[test]
 fn an_sctp_port_is_published() {
     const PRELUDE: &str = "

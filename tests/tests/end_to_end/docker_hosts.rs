@@ -73,7 +73,8 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     first.retry("! heddle network ls | grep 10.72.0.0");
 }
 
-/// Checks that diagnostic commands show container names. `two` runs on `host`, and `uno` on the other host.
+/// Checks that diagnostic commands show container names. `two` runs on `host`, and `uno` on the
+/// other host.
 fn check_names_in_diagnostics(host: &Machine) {
     host.spawn("ping", "docker exec two ping -i 0.1 uno");
     for (command, name) in [
@@ -89,7 +90,8 @@ fn check_names_in_diagnostics(host: &Machine) {
     host.run("tmux send-keys q");
 }
 
-/// Checks Docker networks that have different names on the two hosts, and networks without `--ip-range`.
+/// Checks Docker networks that have different names on the two hosts, and networks without
+/// `--ip-range`.
 fn check_separate_networks(hosts: &[Machine; 2]) {
     for (number, host) in hosts.iter().enumerate() {
         let range_flag = format!("--ip-range 10.73.0.{}/25", number * 128);
@@ -105,7 +107,8 @@ fn check_separate_networks(hosts: &[Machine; 2]) {
     assert_contains(&String::from_utf8_lossy(&report), "--subnet 10.74.0.0/24 --ip-range");
 }
 
-/// Checks the README's workaround that makes `docker port` list published ports. It needs Docker Engine 28.
+/// Checks the README's workaround that makes `docker port` list published ports. It needs Docker
+/// Engine 28.
 fn check_docker_port(host: &Machine) {
     if !host.try_run("docker network connect --help | grep gw-priority").status.success() {
         return;

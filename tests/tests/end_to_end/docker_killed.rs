@@ -1,4 +1,5 @@
-//! Docker Engine is killed during each plugin call. After its restart, heddle has no duplicate or orphaned object.
+//! Docker Engine is killed during each plugin call. After its restart, heddle has no duplicate or
+//! orphaned object.
 
 use tests::prelude::*;
 
@@ -6,8 +7,8 @@ use tests::prelude::*;
 type Step = [&'static str];
 
 const CREATE_NETWORKS: &Step = &[
-    // Without `--gateway`, an engine that was killed while removing this network crashes at its next start
-    // (`reservePools`).
+    // Without `--gateway`, an engine that was killed while removing this network crashes at its
+    // next start (`reservePools`).
     "network create --driver DRIVER --subnet 10.66.0.0/24 --gateway 10.66.0.1 own",
     "network create --driver DRIVER --subnet 10.67.0.0/24 --ipam-driver DRIVER \
      --ipam-opt name=app --ipam-opt driver=bridge app",
@@ -56,8 +57,8 @@ fn docker_objects(testbed: &Testbed<Overlay>) -> BTreeSet<String> {
     networks.chain(ports).chain(services).chain(links).collect()
 }
 
-/// Kills the engine during each call of a step, repeats the step with a new engine, and undoes it. Returns the number
-/// of kills.
+/// Kills the engine during each call of a step, repeats the step with a new engine, and undoes it.
+/// Returns the number of kills.
 fn kill_during_each_call(
     testbed: &Testbed<Overlay>,
     engine: &mut Engine,
@@ -70,7 +71,8 @@ fn kill_during_each_call(
     assert_ne!(old_objects, new_objects);
     run_step(engine, undo);
     let mut kill_count = 0;
-    // The short test variant uses one kill point per plugin call; the full variant uses all of them.
+    // The short test variant uses one kill point per plugin call; the full variant uses all of
+    // them.
     for round in 0..short_or_full(1, KILL_POINTS.len()) {
         for calls in 0.. {
             let kill_point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];
@@ -102,7 +104,8 @@ fn a_network_is_removed_if_the_engine_was_killed_before_storing_it() {
     engine.create_network("--subnet 10.65.0.0/24 kept");
     let old_objects = docker_objects(&testbed);
     for step in CREATE_NETWORKS.chunks(1) {
-        // The step runs twice, so that the counted run does not include the engine's plugin activation calls.
+        // The step runs twice, so that the counted run does not include the engine's plugin
+        // activation calls.
         let [_, earlier_calls] = [(); 2].map(|()| {
             engine.proxy().take_completed();
             run_step(&engine, step);

@@ -1,4 +1,5 @@
-//! Containers with `restart=always` come back in whatever order heddle and Docker Engine stop and start.
+//! Containers with `restart=always` come back in whatever order heddle and Docker Engine stop and
+//! start.
 
 use tests::prelude::*;
 
@@ -8,7 +9,8 @@ const CREATE_CONTAINERS: &str = "
     docker run -d --name own --restart always --network own --ip 10.63.0.10 -p 8080:80 web &&
     docker run -d --name shared --restart always --network shared -p 8081:80 web";
 
-/// A script that checks that both containers serve their published ports, and that heddle has exactly two Docker endpoints.
+/// A script that checks that both containers serve their published ports, and that heddle has
+/// exactly two Docker endpoints.
 const HEALTH_CHECK: &str =
     "timeout 2 busybox wget -qO- 127.0.0.1:8080 && timeout 2 busybox wget -qO- 127.0.0.1:8081 &&
     docker ps -q | wc -l | grep -x 2 && heddle show ports --json | grep -c 'name.: .docker-' | grep -x 2";

@@ -99,8 +99,8 @@ impl DoctorSetup {
         checks
     }
 
-    /// Repeats `heddle doctor` until the `expected` checks have their statuses and no other check fails. On a busy machine a probe can time
-    /// out.
+    /// Repeats `heddle doctor` until the `expected` checks have their statuses and no other check
+    /// fails. On a busy machine a probe can time out.
     fn wait_for(&self, expected: &[(&str, Status)]) {
         wait_within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor();
@@ -272,7 +272,8 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     let new_failures = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
     setup.wait_for(&[&expected[..], &new_failures].concat());
 
-    // Checks further misconfigurations with the daemon stopped, so that `doctor` reads only the configuration file.
+    // Checks further misconfigurations with the daemon stopped, so that `doctor` reads only the
+    // configuration file.
     setup.testbed.stop(0, Exit::Stopped);
     setup.write("resolv.conf", &format!("{RESOLV_CONF}nameserver 127.0.0.54\n"));
     setup.testbed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");

@@ -4,7 +4,8 @@ use perf::lab::host::Lab;
 use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
 
-/// The addresses on the link between the host and the outside host, which has no route to any container network.
+/// The addresses on the link between the host and the outside host, which has no route to any
+/// container network.
 const HOST_IPS: [&str; 2] = ["192.0.2.1", "2001:db8:67::1"];
 const OUTSIDE_IPS: [&str; 2] = ["192.0.2.2", "2001:db8:67::2"];
 const PORT: u16 = 6767;
@@ -53,13 +54,15 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
 
 pub(crate) const HTTP_PORT: u16 = 8067;
 
-/// Opens connections to one server until all source ports have been reused. The server closes first, so each connection stays in TIME_WAIT
-/// there for a minute. The server must see the client address `source`.
+/// Opens connections to one server until all source ports have been reused. The server closes
+/// first, so each connection stays in TIME_WAIT there for a minute. The server must see the client
+/// address `source`.
 pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, address]: [IpAddr; 2]) {
     let server = Server::start(remote, HTTP_PORT, "there").unwrap();
     wait_for_server(client, (address, HTTP_PORT));
     let clients = Clients::start(client, source, (address, HTTP_PORT).into(), 2).unwrap();
-    // The timeout applies per 1,000 connections, so it detects a stall without requiring a high overall rate.
+    // The timeout applies per 1,000 connections, so it detects a stall without requiring a high
+    // overall rate.
     for sent in (1_000..=20_000).step_by(1_000) {
         let outcome = within("more connections are made", TIMEOUT * 3, || {
             Some(clients.outcome()).filter(|outcome| outcome.sent() > sent || outcome.failed > 0)
@@ -83,7 +86,8 @@ fn internal_networks_have_no_egress() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
     let (testbed, _remote) = start(plan.port("d", ""));
     testbed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
-    // Endpoints of an internal network have no default route. Even if they add one, the gateway must drop their outbound packets.
+    // Endpoints of an internal network have no default route. Even if they add one, the gateway
+    // must drop their outbound packets.
     for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE_IPS) {
         let gateway = testbed.plan().gateway(2, family);
         testbed
@@ -126,7 +130,8 @@ fn subnets_of_one_network_reach_each_other() {
     }
 }
 
-/// A container in two networks keeps the default route of the first, and uses the second when the first link is down.
+/// A container in two networks keeps the default route of the first, and uses the second when the
+/// first link is down.
 #[test]
 fn a_second_network_does_not_replace_the_default_route() {
     let (testbed, _remote) = start(Plan::pair(""));
@@ -157,8 +162,8 @@ fn nat_table(testbed: &Testbed) -> String {
     testbed.host().sh("nft --stateless list table inet heddle-out || true")
 }
 
-/// Two heddles share a network namespace and the name of the egress device. The second waits until the first has
-/// detached.
+/// Two heddles share a network namespace and the name of the egress device. The second waits until
+/// the first has detached.
 #[test]
 fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let (testbed, _remote) = start(Plan::pair(""));
@@ -176,7 +181,8 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let start_second = || Switch::start(&lab, testbed.host(), &heddle(), &config).unwrap();
     let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
-        // After a restart, the second heddle must not mistake the first one's egress device for its own.
+        // After a restart, the second heddle must not mistake the first one's egress device for its
+        // own.
         let second_switch = start_second();
         assert_eq!(nat_table(&testbed), old_table);
         drop(second_switch);

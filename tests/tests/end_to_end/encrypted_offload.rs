@@ -1,4 +1,5 @@
-//! An encrypted network's local flows are offloaded, and none of its packets reaches the wire in clear.
+//! An encrypted network's local flows are offloaded, and none of its packets reaches the wire in
+//! clear.
 
 use perf::lab::overlay::{Kind, Plan};
 use tests::prelude::*;
@@ -6,7 +7,8 @@ use tests::prelude::*;
 const SECRET: &[u8] = b"this must not be on the wire";
 const ROUND_TRIPS: u64 = 67;
 
-/// Starts two hosts with containers 0 and 1 on the first and 2 on the second. An extra cleartext network makes both create a VXLAN device.
+/// Starts two hosts with containers 0 and 1 on the first and 2 on the second. An extra cleartext
+/// network makes both create a VXLAN device.
 fn start() -> Testbed<Overlay> {
     let (kind, encryption) = (Kind::VethByPacketSockets, Some(Encryption::Agreed));
     Testbed::start(Plan { kind, encryption, has_open: true, ..overlay_hosts(&[2, 1]) })
@@ -78,7 +80,8 @@ fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
     }
 }
 
-/// Reloads a host with an edited configuration, and returns once the host has acknowledged the change.
+/// Reloads a host with an edited configuration, and returns once the host has acknowledged the
+/// change.
 fn reload(testbed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
     testbed.edit_config(host, edit);
     testbed.on(host).run("reload");
@@ -108,7 +111,8 @@ fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
     sender.send(SECRET).is_ok() && receiver.recv(&mut [0; 64]).is_ok()
 }
 
-/// Starts a capture on all devices in the second host's namespace. That excludes its containers' devices, which see decrypted frames.
+/// Starts a capture on all devices in the second host's namespace. That excludes its containers'
+/// devices, which see decrypted frames.
 fn capture_second_host(testbed: &Testbed<Overlay>) -> Listener {
     let listener = Listener::open(testbed.host(1).netns()).unwrap();
     listener.set_buffer_size(16 << 20).unwrap();

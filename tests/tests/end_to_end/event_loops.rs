@@ -1,5 +1,5 @@
-//! Every descriptor that an event loop polls is non-blocking. A blocking one can stall its thread. tokio checks this only in
-//! a debug build, where it panics.
+//! Every descriptor that an event loop polls is non-blocking. A blocking one can stall its thread.
+//! tokio checks this only in a debug build, where it panics.
 
 use rustix::fs::OFlags;
 use tests::prelude::*;
@@ -28,7 +28,8 @@ fn assert_non_blocking(pid: u32) {
     assert!(blocking.is_empty(), "blocking descriptors in an epoll instance: {blocking:?}");
 }
 
-/// The target and the flags of each descriptor in the epoll instances of a process. See proc_pid_fdinfo(5).
+/// The target and the flags of each descriptor in the epoll instances of a process. See
+/// proc_pid_fdinfo(5).
 fn polled_descriptors(pid: u32) -> Vec<(PathBuf, OFlags)> {
     let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).unwrap().flatten();
     let infos: String = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
@@ -36,7 +37,8 @@ fn polled_descriptors(pid: u32) -> Vec<(PathBuf, OFlags)> {
     entries.filter_map(|entry| descriptor_of(pid, entry)).collect()
 }
 
-/// Looks up an entry of an epoll instance. Returns `None` if its descriptor has been closed or reused meanwhile.
+/// Looks up an entry of an epoll instance. Returns `None` if its descriptor has been closed or
+/// reused meanwhile.
 fn descriptor_of(pid: u32, entry: &str) -> Option<(PathBuf, OFlags)> {
     let fd = field(entry, "tfd:", 10);
     let target = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;

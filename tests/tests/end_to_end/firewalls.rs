@@ -9,7 +9,8 @@ const DEVICES: [&str; 2] = ["br-hd-+", "heddle-out"];
 const PORT: u16 = 6767;
 const PUBLISHED_PORT: u16 = 8067;
 
-/// Connects `machine` to the host by a veth named `device`. In the IPv4 and the IPv6 subnet, the host is address 1 and the machine 2.
+/// Connects `machine` to the host by a veth named `device`. In the IPv4 and the IPv6 subnet, the
+/// host is address 1 and the machine 2.
 fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2]) {
     let peer = machine.netns_name();
     host.sh(&format!("ip link add {device} type veth peer name {device} netns {peer}"));
@@ -74,7 +75,8 @@ fn log_lines(testbed: &Testbed, text: &str) -> Vec<String> {
     testbed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
 }
 
-/// Whether `heddle explain` reports that a connection to `address` is allowed, and the text of its explanation.
+/// Whether `heddle explain` reports that a connection to `address` is allowed, and the text of its
+/// explanation.
 fn explain(testbed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
     let explanation = testbed.run_json(&["explain", "--json", "tcp", "a", &server]);
@@ -184,7 +186,8 @@ fn a_blocking_foreign_firewall_rule_is_reported_and_not_overridden() {
     assert_eq!(log_lines(&testbed, "change that rule").len(), 1);
 }
 
-/// This test covers a service with several backends. The published ports of single containers are tested in `docker_bridge::firewall`.
+/// This test covers a service with several backends. The published ports of single containers are
+/// tested in `docker_bridge::firewall`.
 #[test]
 fn iptables_rules_can_match_a_load_balanced_service_by_vip_and_target_port() {
     let (mut testbed, remote) = set_up_host();
@@ -299,8 +302,8 @@ fn check_beside_docker(docker_is_first: bool) {
     let is_routed = can_connect(neighbour.netns(), OUTSIDE_IPS[0], PORT);
     assert!(!is_routed, "the host routes for its neighbour");
 
-    // A routed Docker network has no NAT, so heddle's forwarding filter cannot recognise it by its NAT state. Engines before 27 ignore the
-    // option.
+    // A routed Docker network has no NAT, so heddle's forwarding filter cannot recognise it by its
+    // NAT state. Engines before 27 ignore the option.
     if engine.run("version --format {{.Server.Version}}").as_str() >= "27" {
         let mode = "com.docker.network.bridge.gateway_mode_ipv4=routed";
         engine.run(&["network", "create", "--subnet", "172.28.0.0/24", "--opt", mode, "routed"]);

@@ -1,4 +1,5 @@
-//! A container that floods heddle loses its own packets, and no others. `heddle perf deadlines floods` measures the delay.
+//! A container that floods heddle loses its own packets, and no others.
+//! `heddle perf deadlines floods` measures the delay.
 
 use perf::lab::traffic::flood::{Flood, Request, SERVICE_PORT, Targets};
 use tests::prelude::*;

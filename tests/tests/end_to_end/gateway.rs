@@ -32,7 +32,8 @@ fn closed_gateway_ports_reset_every_syn_and_reject_udp() {
 
 #[test]
 fn flooding_one_gateway_does_not_affect_other_networks() {
-    // If the host has a route to the network, its kernel receives the flood; otherwise heddle's own IP stack does. Both cases are tested.
+    // If the host has a route to the network, its kernel receives the flood; otherwise heddle's own
+    // IP stack does. Both cases are tested.
     flood_gateway(&Testbed::start(two_networks()));
     let testbed = Testbed::start(two_networks().host("[outside]\nsubnets = []"));
     flood_gateway(&testbed);

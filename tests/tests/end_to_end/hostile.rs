@@ -1,5 +1,5 @@
-//! Millions of malformed frames pass through the whole data path on in-memory ports. Nothing may panic, no buffer may
-//! leak, and every frame must be counted.
+//! Millions of malformed frames pass through the whole data path on in-memory ports. Nothing may
+//! panic, no buffer may leak, and every frame must be counted.
 //!
 //! `HOSTILE_FRAMES` sets the number of frames. The default takes a few seconds.
 
@@ -13,7 +13,8 @@ const FRAMES_PER_CHECK: usize = 4_099;
 #[test]
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     let (mut generator, mut switch) = (Generator::new(67), TestSwitch::create());
-    // The default is several million frames, because one million would not fill the conntrack table.
+    // The default is several million frames, because one million would not fill the conntrack
+    // table.
     let total_frames = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
     let (mut inputs, mut frame_count) = (Vec::new(), 0);
     while frame_count < total_frames {
@@ -35,11 +36,12 @@ fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     assert_drop_coverage(&switch, total_frames);
 }
 
-/// Asserts that every reachable drop reason has occurred, which shows that the frames exercise the whole pipeline and not only its first
-/// check.
+/// Asserts that every reachable drop reason has occurred, which shows that the frames exercise the
+/// whole pipeline and not only its first check.
 fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
-    // Drop reasons that cannot occur here: this setup has no other workers, failing or limited devices, device queues or host stack. It
-    // sends fewer than 2^32 packets, removes no backend, delays no reply and awaits no records.
+    // Drop reasons that cannot occur here: this setup has no other workers, failing or limited
+    // devices, device queues or host stack. It sends fewer than 2^32 packets, removes no backend,
+    // delays no reply and awaits no records.
     let unreachable_reasons = [
         engine_drops::HANDOFF_FULL,
         engine_drops::PORT_FAILED,

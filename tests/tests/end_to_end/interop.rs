@@ -108,7 +108,8 @@ impl Case {
     }
 }
 
-/// Runs the scapy script on all cases with the action `seal` (encrypt) or `open` (decrypt), and returns its parsed output lines.
+/// Runs the scapy script on all cases with the action `seal` (encrypt) or `open` (decrypt), and
+/// returns its parsed output lines.
 fn run_scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scapy/esp.py");
     // Only Debian's Python has the scapy package.

@@ -5,7 +5,8 @@ use tests::prelude::*;
 #[test]
 fn iperf3_completes_tcp_transfers() {
     let testbed = Testbed::start(Plan::pair(""));
-    // With autotuning, the socket buffers can hold most of the transfer. Those of four streams now hold 4 MiB at most.
+    // With autotuning, the socket buffers can hold most of the transfer. Those of four streams now
+    // hold 4 MiB at most.
     let bufsize = buffer_size(256 << 10);
     for family in Family::BOTH {
         for options in [&["-P", "1"][..], &["-P", "4", "-R"]] {
@@ -13,7 +14,8 @@ fn iperf3_completes_tcp_transfers() {
                 iperf3(&testbed, family, &[&["-n", "20M", "-w", &bufsize], options].concat());
             let [sent, received] = ["sum_sent", "sum_received"]
                 .map(|sum| report["end"][sum]["bytes"].as_u64().unwrap());
-            // iperf3 stops when it has written the last byte, so the receiver may have counted fewer.
+            // iperf3 stops when it has written the last byte, so the receiver may have counted
+            // fewer.
             assert!(sent >= 20_000_000 && received > sent / 2, "{options:?}: {report}");
         }
     }
@@ -22,7 +24,8 @@ fn iperf3_completes_tcp_transfers() {
 #[test]
 fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let testbed = Testbed::start(Plan::pair(""));
-    // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's limits allow.
+    // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's
+    // limits allow.
     let bufsize = buffer_size(2 << 20);
     for family in Family::BOTH {
         let report = iperf3(

@@ -27,12 +27,14 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
             testbed.set_offloads(port, offloads);
         }
     }
-    // Frames can be flooded to a port that is not up yet, and a kernel may drop packets while a device changes.
+    // Frames can be flooded to a port that is not up yet, and a kernel may drop packets while a
+    // device changes.
     ports[0].iter().zip(&ports[1]).for_each(|((a, _), (b, _))| testbed.wait_for_pings(b, a));
     let failed_at_start = testbed.drops("port_failed");
     let pairs = (0..Kind::ALL.len()).flat_map(|b| (0..=b).map(move |a| (a, b)));
     let mut pairs = Vec::from_iter(pairs.map(|(a, b)| (&ports[0][a], &ports[1][b])));
-    // Pairs without AF_XDP run first, because they must have no queue drops. With AF_XDP, drops are TCP's normal congestion signal.
+    // Pairs without AF_XDP run first, because they must have no queue drops. With AF_XDP, drops are
+    // TCP's normal congestion signal.
     pairs.sort_by_key(|((_, a), (_, b))| a.is_xdp() || b.is_xdp());
     for ((a, kind_a), (b, kind_b)) in pairs {
         let case = format!("{kind_a:?} and {kind_b:?}");

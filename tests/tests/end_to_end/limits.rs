@@ -1,7 +1,7 @@
 //! Rate limits of endpoints, with real TCP.
 //!
-//! A busy machine only lowers a rate, so these tests check that limits are not exceeded. `heddle perf limits` measures how
-//! much of a limit TCP reaches.
+//! A busy machine only lowers a rate, so these tests check that limits are not exceeded.
+//! `heddle perf limits` measures how much of a limit TCP reaches.
 
 use tests::prelude::*;
 
@@ -13,14 +13,15 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     Plan::new().network("web", "").port("a", &limits).of(kind).port("b", "")
 }
 
-/// Transfers and verifies this many megabits over two streams, and returns the time from the first byte to the last.
+/// Transfers and verifies this many megabits over two streams, and returns the time from the first
+/// byte to the last.
 fn timed_transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
     let bytes_per_stream = u64::from(megabits) * 1_000_000 / 8 / 2;
     Duration::from_secs_f64(transfer(pair, 2, bytes_per_stream, direction).seconds)
 }
 
-/// Transfers as much data as `limit` (in Mbit/s) allows in two seconds, and asserts that the rate exceeds the limit by at most 5 %, which
-/// allows for the initial burst.
+/// Transfers as much data as `limit` (in Mbit/s) allows in two seconds, and asserts that the rate
+/// exceeds the limit by at most 5 %, which allows for the initial burst.
 #[track_caller]
 pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) {
     let rate = f64::from(2 * limit) / timed_transfer(pair, direction, 2 * limit).as_secs_f64();

@@ -11,8 +11,8 @@ const GUEST_ADDRESS: &str = "10.200.1.67";
 const UNUSED_ADDRESS: &str = "10.200.1.250";
 const LOOP_DEVICE: &str = "far-m";
 
-/// A Linux bridge joins the ports `l` and `m`, so flooded frames return through both. heddle damps the loop and reports
-/// the MACs. After the loop is removed, a damped MAC can move.
+/// A Linux bridge joins the ports `l` and `m`, so flooded frames return through both. heddle damps
+/// the loop and reports the MACs. After the loop is removed, a damped MAC can move.
 #[test]
 fn a_bridging_loop_is_damped_and_reported() {
     let storm = "limits = { storm = \"2000pps\" }";

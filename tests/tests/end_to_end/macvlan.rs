@@ -1,4 +1,5 @@
-//! The host's macvlan devices reach heddle's endpoints on the same parent, as they reach other macvlan devices.
+//! The host's macvlan devices reach heddle's endpoints on the same parent, as they reach other
+//! macvlan devices.
 
 use tests::prelude::*;
 
@@ -44,7 +45,8 @@ fn check_reachability(kind: Kind) -> Testbed {
     let (testbed, lan_host) = start(kind, "af_packet");
     wait_for_filters(&testbed, true);
     let (host, endpoint) = (testbed.host().netns(), testbed.netns("a"));
-    // Enables reverse path filtering; without it the host would also receive the LAN's broadcasts on the NIC itself.
+    // Enables reverse path filtering; without it the host would also receive the LAN's broadcasts
+    // on the NIC itself.
     testbed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
@@ -68,10 +70,12 @@ fn check_reachability(kind: Kind) -> Testbed {
     testbed
 }
 
-/// Sends a broadcast from each member, and asserts that every member receives it exactly once. The sender's copy comes from its own kernel.
+/// Sends a broadcast from each member, and asserts that every member receives it exactly once. The
+/// sender's copy comes from its own kernel.
 fn check_broadcasts(members: &[&Netns; 3]) {
     let sockets = members.map(|netns| netns.bind_udp(("0.0.0.0", PORT + 1)));
-    // By default the kernel drops IP packets with a local source, which would hide a reflected broadcast.
+    // By default the kernel drops IP packets with a local source, which would hide a reflected
+    // broadcast.
     members.iter().for_each(|netns| netns.set_sysctl("ipv4/conf/all/accept_local", "1"));
     for (number, sender) in (0..).zip(&sockets) {
         sender.set_broadcast(true).unwrap();

@@ -1,5 +1,5 @@
-//! End-to-end tests of the heddle binary, with network namespaces as hosts and containers. They are one
-//! program, because linking one per file would take longer than most of them run.
+//! End-to-end tests of the heddle binary, with network namespaces as hosts and containers. They are
+//! one program, because linking one per file would take longer than most of them run.
 
 /// Declares a table of tests: each row has a test's name, and the call that is its body.
 macro_rules! test_cases {

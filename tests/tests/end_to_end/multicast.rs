@@ -10,7 +10,8 @@ const DATAGRAMS: u16 = 1031;
 /// The payload size. GRO may merge datagrams, so the tests count bytes and not packets.
 const PAYLOAD_LEN: usize = 100;
 const BYTES_PER_BURST: u64 = 1031 * 100;
-/// The number of bytes of unrelated traffic, such as neighbour discovery, that a device may receive during a burst.
+/// The number of bytes of unrelated traffic, such as neighbour discovery, that a device may receive
+/// during a burst.
 const BACKGROUND_BYTES: u64 = 30_000;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -69,7 +70,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Asserts that `listener` receives a whole burst. Only one batch is in flight, so no queue overflows while a worker waits for a CPU.
+    /// Asserts that `listener` receives a whole burst. Only one batch is in flight, so no queue
+    /// overflows while a worker waits for a CPU.
     fn assert_burst_arrives(&self, listener: &UdpSocket) {
         let context = format!("a datagram from {}", self.address);
         listener.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -81,18 +83,21 @@ impl<'a> Member<'a> {
     }
 }
 
-/// The group's UDP port for this IP version. The versions need different ports, because an IPv6 socket also binds the IPv4 port.
+/// The group's UDP port for this IP version. The versions need different ports, because an IPv6
+/// socket also binds the IPv4 port.
 fn udp_port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
 }
 
-/// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
+/// The port and reason of each row of `show groups` for a group. `None` selects the ports that
+/// receive all groups.
 fn listeners(client: &Client, group: Option<IpAddr>) -> Vec<[Value; 2]> {
     let rows = client.rows("groups").into_iter().filter(|row| row["group"] == json!(group));
     rows.map(|row| ["port", "why"].map(|key| row[key].clone())).collect()
 }
 
-/// Waits until heddle's initial IGMP and MLD queries are over, and it no longer floods multicast to any port.
+/// Waits until heddle's initial IGMP and MLD queries are over, and it no longer floods multicast to
+/// any port.
 fn wait_for_snooping(client: &Client) {
     wait_until("the initial queries are over", || listeners(client, None).is_empty());
 }
@@ -155,7 +160,8 @@ fn without_snooping_multicast_is_flooded() {
     }
 }
 
-/// After a crash, the new process has no group memberships. The multicast stream must continue while it queries for them, and afterwards.
+/// After a crash, the new process has no group memberships. The multicast stream must continue
+/// while it queries for them, and afterwards.
 #[test]
 fn a_multicast_stream_resumes_after_a_crash() {
     let mut testbed = Testbed::start(Plan::pair("").port("c", ""));
@@ -192,7 +198,8 @@ fn a_multicast_stream_resumes_after_a_crash() {
     }
 }
 
-/// Discards the queued datagrams, and waits for another. The socket keeps [`TIMEOUT`] as its read timeout.
+/// Discards the queued datagrams, and waits for another. The socket keeps [`TIMEOUT`] as its read
+/// timeout.
 fn wait_for_new_datagram(member: &UdpSocket) {
     member.set_nonblocking(true).unwrap();
     while member.recv(&mut [0; 8]).is_ok() {}
@@ -228,7 +235,8 @@ fn hosts_without_group_members_receive_no_multicast() {
     }
 }
 
-/// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
+/// Checks that the first host drops its container's multicast to a group without members, so that
+/// none reaches the second host.
 fn check_flood_without_members(testbed: &Testbed<Overlay>, family: Family) {
     let old_bytes = underlay_rx_bytes(testbed, 1);
     overlay_member(testbed, 0, family).send_burst(|_| thread::sleep(Duration::from_millis(1)));

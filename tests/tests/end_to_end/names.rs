@@ -1,5 +1,5 @@
-//! DNS with real clients: `dig` over UDP and TCP at the gateways and at 127.0.0.11, and glibc's resolver. heddle
-//! forwards unknown names to an upstream on the host.
+//! DNS with real clients: `dig` over UDP and TCP at the gateways and at 127.0.0.11, and glibc's
+//! resolver. heddle forwards unknown names to an upstream on the host.
 
 use std::net::Shutdown;
 
@@ -39,7 +39,8 @@ fn resolver_options() -> Vec<String> {
 
 /// Starts a name server on the host, and returns its count of UDP queries.
 /// The first label selects the response: `none` is NXDOMAIN,
-/// `long` is truncated over UDP, `old` rejects EDNS, `slow` is delayed, and any other gets an address.
+/// `long` is truncated over UDP, `old` rejects EDNS, `slow` is delayed, and any other gets an
+/// address.
 fn start_upstream(testbed: &Testbed) -> Arc<AtomicUsize> {
     let queries = Arc::new(AtomicUsize::new(0));
     let query_count = Arc::clone(&queries);
@@ -99,7 +100,8 @@ fn endpoint_names_resolve_only_within_their_network() {
         let response = dig(&testbed, "a", &format!("{options} b MX")).concat();
         assert_contains_all(&response, &["status: NOERROR", "SOA"]);
     }
-    // Container `c` is in a separate, internal network, so it cannot resolve `db_record`, and its query is not forwarded upstream.
+    // Container `c` is in a separate, internal network, so it cannot resolve `db_record`, and its
+    // query is not forwarded upstream.
     assert_contains(&dig(&testbed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
     assert_eq!(dig(&testbed, "c", "+short @127.0.0.11 c").len(), 1);
 

@@ -1,5 +1,5 @@
-//! Overlay networks: interoperability with kernel VXLAN, MTU limits, forged packets, path MTU changes and peer
-//! restarts.
+//! Overlay networks: interoperability with kernel VXLAN, MTU limits, forged packets, path MTU
+//! changes and peer restarts.
 
 use etherparse::Icmpv4Type::DestinationUnreachable;
 use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
@@ -32,7 +32,8 @@ fn check_interoperability(outer: Family, mtu: u32) {
             assert_eq!(multicast::flood(from, to, DATAGRAMS).unwrap(), DATAGRAMS, "{family:?}");
         }
     }
-    // `spoofed_remote` is not checked: the Linux bridge sends multicast reports from its own MAC addresses.
+    // `spoofed_remote` is not checked: the Linux bridge sends multicast reports from its own MAC
+    // addresses.
     testbed.on(0).assert_no_drops(&["unknown_peer", "unknown_vni", "bad_offload", "too_big"]);
 }
 
@@ -41,13 +42,15 @@ fn group_member(testbed: &Testbed<Overlay>, container: usize, family: Family) ->
     GroupMember { netns, device: netns.link(DEVICE).unwrap().index, address }
 }
 
-/// Makes the peer's Linux bridge answer ARP and ND on behalf of heddle's container, as heddle does for the peer's container.
+/// Makes the peer's Linux bridge answer ARP and ND on behalf of heddle's container, as heddle does
+/// for the peer's container.
 fn enable_neighbour_suppression(testbed: &Testbed<Overlay>) {
     let (plan, device) = (testbed.plan(), vxlan::DEVICE);
     let run_on_peer = |command: &str| testbed.host(1).exec(command);
     run_on_peer(&format!("bridge link set dev {device} neigh_suppress on"));
     run_on_peer(&format!("bridge fdb replace {} dev {device} master static", plan.mac(0)));
-    // Once it has a querier, a snooping bridge sends solicitations to its router port despite that setting.
+    // Once it has a querier, a snooping bridge sends solicitations to its router port despite that
+    // setting.
     run_on_peer("ip link set br0 type bridge mcast_snooping 0");
     // The bridge holds IPv6 neighbours only if IPv6 is enabled on it. It gets no address.
     run_on_peer("ip link set br0 addrgenmode none");
@@ -90,7 +93,8 @@ test_cases! {
     oversized_packets_get_icmp_errors_over_ipv6_with_af_xdp: check_mtu_limit(V6, "af_xdp", 1430),
 }
 
-/// A container whose MTU exceeds the network's gets an ICMP error from heddle. It then sends fragments, which pass.
+/// A container whose MTU exceeds the network's gets an ICMP error from heddle. It then sends
+/// fragments, which pass.
 fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
     let testbed = Testbed::start(overlay_pair(outer, io));
     for family in Family::BOTH {
@@ -113,8 +117,8 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
     assert_eq!(testbed.on(1).drops("too_big"), 0);
 }
 
-/// A VLAN tag uses four bytes of the MTU. A packet that fits passes, and one byte more causes an ICMP error that reports the MTU minus
-/// four.
+/// A VLAN tag uses four bytes of the MTU. A packet that fits passes, and one byte more causes an
+/// ICMP error that reports the MTU minus four.
 #[test]
 fn vlan_tags_count_towards_the_overlay_mtu() {
     for (io, outer) in underlay_modes() {
@@ -242,8 +246,8 @@ fn datagram(from: MacAndIp, to: MacAndIp) -> Vec<u8> {
     raw::udp_frame(from, to, [67, 257], MARKER)
 }
 
-/// Counts the UDP datagrams with [`MARKER`] captured since the last call. ICMP errors that quote such a datagram are not counted, because
-/// they may be captured later.
+/// Counts the UDP datagrams with [`MARKER`] captured since the last call. ICMP errors that quote
+/// such a datagram are not counted, because they may be captured later.
 fn count_marked(capture: &Listener) -> usize {
     let is_udp = |frame: &[u8]| {
         let transport = SlicedPacket::from_ethernet(frame).ok().and_then(|packet| packet.transport);
@@ -253,8 +257,8 @@ fn count_marked(capture: &Listener) -> usize {
     frames.iter().filter(|frame| frame.ends_with(MARKER) && is_udp(frame)).count()
 }
 
-/// The path MTU drops during a TCP transfer. The transfer continues whether or not routers send ICMP errors, and `show
-/// peers` reports the new MTU.
+/// The path MTU drops during a TCP transfer. The transfer continues whether or not routers send
+/// ICMP errors, and `show peers` reports the new MTU.
 #[test]
 fn tcp_continues_when_the_path_mtu_drops() {
     let testbed = Testbed::start(overlay_hosts(&[1, 1]).routed());

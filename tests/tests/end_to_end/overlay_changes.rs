@@ -1,9 +1,10 @@
-//! Changes to an overlay: containers move between hosts, hosts change their addresses, and several workers forward.
+//! Changes to an overlay: containers move between hosts, hosts change their addresses, and several
+//! workers forward.
 
 use tests::prelude::*;
 
-/// One container moves between hosts. Local and remote containers reach it, other flows lose nothing, and every host
-/// reports its new location.
+/// One container moves between hosts. Local and remote containers reach it, other flows lose
+/// nothing, and every host reports its new location.
 #[test]
 fn a_container_stays_reachable_when_it_moves_between_hosts() {
     for outer in Family::BOTH {
@@ -39,7 +40,8 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
         let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut testbed = Testbed::start(plan.clone());
         add_addresses(testbed.host(1), underlay::DEVICE, &[address]);
-        // Waits for the new address to be resolved, because the kernel repeats a neighbour solicitation only once a second.
+        // Waits for the new address to be resolved, because the kernel repeats a neighbour
+        // solicitation only once a second.
         [0, 2].into_iter().for_each(|neighbour| testbed.host(neighbour).wait_for_ping(address));
         let other_flow = start_flow(&testbed, [0, 2], V4);
         plan.renumbered.insert(1, address);
@@ -84,7 +86,8 @@ fn lost_pings(testbed: &Testbed<Overlay>, pair: [usize; 2]) -> usize {
     pairs.iter().filter(|pair| !pair.client.can_ping(pair.address)).count()
 }
 
-/// The index of the host that has a container according to the neighbour table of `host`, or `None` if the container is local.
+/// The index of the host that has a container according to the neighbour table of `host`, or `None`
+/// if the container is local.
 fn remote_host_of(testbed: &Testbed<Overlay>, host: usize, member: usize) -> Option<usize> {
     let address = testbed.plan().addresses(member)[0].to_string();
     let rows = testbed.on(host).rows("neighbors");

@@ -63,7 +63,8 @@ fn hosts_reach_containers_and_vips_on_any_host() {
     }
 }
 
-/// All hosts share the gateway's address, and masquerading may choose any source port, so two hosts can use the same 5-tuple.
+/// All hosts share the gateway's address, and masquerading may choose any source port, so two hosts
+/// can use the same 5-tuple.
 #[test]
 fn two_hosts_reach_a_container_from_the_same_source_port() {
     let testbed = start(None, "");

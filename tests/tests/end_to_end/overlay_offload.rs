@@ -113,7 +113,8 @@ impl UdpPair {
         self.0[1 - from].recv(&mut [0; 200]).is_ok_and(|length| length == 100)
     }
 
-    /// Exchanges datagrams, and returns the VXLAN packets that the first host's firewall counted at output and input.
+    /// Exchanges datagrams, and returns the VXLAN packets that the first host's firewall counted at
+    /// output and input.
     fn firewall_counts(&self, testbed: &Testbed<Overlay>) -> [u64; 2] {
         testbed.host(0).exec("nft reset counters");
         assert!((0..EXCHANGES).all(|_| self.arrives(0, TIMEOUT) && self.arrives(1, TIMEOUT)));

@@ -1,5 +1,5 @@
-//! VLAN interoperability with Open vSwitch. heddle's parent is connected to an OVS trunk port, and containers of both
-//! switches reach each other only within their VLAN.
+//! VLAN interoperability with Open vSwitch. heddle's parent is connected to an OVS trunk port, and
+//! containers of both switches reach each other only within their VLAN.
 
 use perf::lab::ovs::Ovs;
 use tests::prelude::*;
@@ -44,7 +44,8 @@ fn plan(io: &str, anti_spoof: bool) -> Plan {
     plan.port("twenty", "").of(Kind::VethPacket)
 }
 
-/// The size of each TCP transfer. It is small because Open vSwitch can buffer only a few GSO packets, and odd to leave a partial segment.
+/// The size of each TCP transfer. It is small because Open vSwitch can buffer only a few GSO
+/// packets, and odd to leave a partial segment.
 pub(super) const TRANSFER_BYTES: u64 = (512 << 10) + 67;
 
 /// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.
@@ -55,8 +56,8 @@ fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
     (testbed, ovs, peers)
 }
 
-/// Starts Open vSwitch in a namespace, with one of its devices as a trunk of these VLANs, the first of which is native.
-/// Also returns a container in each VLAN.
+/// Starts Open vSwitch in a namespace, with one of its devices as a trunk of these VLANs, the first
+/// of which is native. Also returns a container in each VLAN.
 pub(super) fn start_ovs(
     testbed: &Testbed,
     (host, device): (&Container, &str),
@@ -73,7 +74,8 @@ pub(super) fn start_ovs(
     (ovs, peers)
 }
 
-/// For each VLAN, the client-server pairs from heddle's container to the container behind Open vSwitch.
+/// For each VLAN, the client-server pairs from heddle's container to the container behind Open
+/// vSwitch.
 pub(super) fn vlan_pairs<'a>(
     testbed: &'a Testbed,
     peers: &'a [Container],
@@ -91,7 +93,8 @@ fn open_sockets(testbed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>
     sockets.collect()
 }
 
-/// A broadcast from each container reaches exactly the others in its VLAN, and is tagged on a trunk.
+/// A broadcast from each container reaches exactly the others in its VLAN, and is tagged on a
+/// trunk.
 fn check_floods(sockets: &mut [(Raw, Option<u16>)]) {
     let mut expected = vec![Vec::new(); sockets.len()];
     for sender in 0..sockets.len() {
@@ -115,7 +118,8 @@ fn is_in_vlan(socket: Option<u16>, vid: u16) -> bool {
 /// The prefix of the source MACs of the flooded frames.
 const MAC_PREFIX: [u8; 4] = [2, 0x67, 0, 3];
 
-/// A sender's broadcast frame in VLAN `vid`, as a receiver in VLAN `to` sees it. `to` is `None` for a receiver on a trunk.
+/// A sender's broadcast frame in VLAN `vid`, as a receiver in VLAN `to` sees it. `to` is `None` for
+/// a receiver on a trunk.
 fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
     let [case, vid_byte] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
     let [a, b, c, d] = MAC_PREFIX;
@@ -123,7 +127,8 @@ fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
     test_frame([[0xff; 6], [a, b, c, d, case, vid_byte]], sender, tag)
 }
 
-/// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
+/// In each VLAN, checks ping and verified TCP in both directions between the containers of both
+/// switches.
 fn check_traffic(testbed: &Testbed, peers: &[Container]) {
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = testbed.drops("port_failed");

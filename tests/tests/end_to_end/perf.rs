@@ -3,7 +3,8 @@
 use perf::document::{Document, HEDDLE};
 use tests::prelude::*;
 
-/// The number of frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
+/// The number of frames per run. They fit into every queue, so none is lost while a worker waits
+/// for a CPU.
 const FRAMES: u32 = 245;
 
 fn perf(arguments: &(impl Args + ?Sized)) -> String {
@@ -67,7 +68,8 @@ fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
     let path = generator.testbed.directory().join("frames.pcap");
     let [from, to] = ["a", "b"].map(|port| generator.testbed.mac_and_ip(port, V4));
-    // Each frame is a separate flow. Otherwise GRO could merge them after a scheduling delay, and the generator would count one frame.
+    // Each frame is a separate flow. Otherwise GRO could merge them after a scheduling delay, and
+    // the generator would count one frame.
     let frames = [4097, 4098, 4099, 4100].map(|port| udp_frame(from, to, [port, 9], &[0x5a; 67]));
     pcap::write(&path, &frames);
     for speed in [0.5, 1.0, 4.0] {
@@ -166,7 +168,8 @@ fn selected_application_benchmarks_are_compared_with_the_kernel_and_charted() {
     arguments.extend(["--report", directory.path().to_str().unwrap()]);
     arguments.extend(workloads.iter().flat_map(|row| ["--rows", row]));
     let report = perf_report(&arguments[..]);
-    // Three measurements per row: heddle's, the kernel's, and the idle CPU use of that row's topology.
+    // Three measurements per row: heddle's, the kernel's, and the idle CPU use of that row's
+    // topology.
     assert_eq!(report.figures.len(), 3 * workloads.len(), "{report}");
     for (figures, row) in report.figures.chunks(3).zip(workloads) {
         for figure in &figures[..2] {

@@ -1,4 +1,5 @@
-//! Tests of the key-value records that API clients replicate between the hosts of a cluster network.
+//! Tests of the key-value records that API clients replicate between the hosts of a cluster
+//! network.
 
 use tests::prelude::*;
 

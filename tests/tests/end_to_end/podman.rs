@@ -52,7 +52,8 @@ impl Podman {
         let podman = Self { testbed: Testbed::lan(), cgroup: Cgroup::new(), driver };
         podman.cgroup.mount(podman.host());
         podman.run(&format!("root='{root}'\n{INSTALL_SCRIPT}"));
-        // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to start its DNS server through the fake.
+        // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to
+        // start its DNS server through the fake.
         if driver == "heddle" {
             podman.run(FAKE_SYSTEMD);
         }
@@ -86,7 +87,8 @@ impl Podman {
         self.run(&format!("podman run -d --name {name} --hostname {name} {flags} busybox"));
     }
 
-    /// Fetches the page at `address` from inside a container, with retries. The page is the server's host name.
+    /// Fetches the page at `address` from inside a container, with retries. The page is the
+    /// server's host name.
     fn fetch(&self, container: &str, address: &str) -> String {
         self.host().retry(&format!("timeout 10 podman exec {container} wget -qO- {address}"))
     }
@@ -105,7 +107,10 @@ impl Podman {
 #[test]
 fn documented_podman_commands_work() {
     let podman = Podman::install("heddle");
-    assert_eq!(run_blocks(&podman.testbed.hosts, include_str!("../../../docs/guide/podman.md")), [10]);
+    assert_eq!(
+        run_blocks(&podman.testbed.hosts, include_str!("../../../docs/guide/podman.md")),
+        [10]
+    );
 }
 
 test_cases! {

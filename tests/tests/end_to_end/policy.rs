@@ -5,7 +5,8 @@ use tests::raw::Frame;
 
 const DENY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The ACL of the port `probe`, the mirror destination. Mirrored copies reach that port regardless of its ACL.
+/// The ACL of the port `probe`, the mirror destination. Mirrored copies reach that port regardless
+/// of its ACL.
 const PROBE_ACL: &str = "acl = [\"allow icmp from b\", \"allow any to b\"]";
 
 fn plan(acl: &str) -> Plan {
@@ -39,7 +40,8 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     assert!(rule_hits(&testbed, "deny tcp to b port 81") >= 2);
     assert_eq!(rule_hits(&testbed, "allow tcp from b port 80"), 2);
 
-    // An ACL change re-evaluates open connections. This connection from `a` must survive, because the new ACL still allows it.
+    // An ACL change re-evaluates open connections. This connection from `a` must survive, because
+    // the new ACL still allows it.
     let mut outbound = echo::open(testbed.netns("a"), (testbed.address("b", V4), 80));
     testbed.reload(plan("acl = \"allow tcp to b port 80\""));
     let is_echoed = |stream: &mut TcpStream| {
@@ -74,7 +76,8 @@ fn mistyped_rules_are_refused_or_reported() {
     assert_contains(&testbed.switch().log_tail(), "`dbb`");
 }
 
-/// Each ACL change must take effect at one instant, so the flow has exactly one gap of lost packets per deny period.
+/// Each ACL change must take effect at one instant, so the flow has exactly one gap of lost packets
+/// per deny period.
 #[test]
 fn an_acl_change_under_load_takes_effect_atomically() {
     const ROUNDS: usize = 7;
@@ -115,7 +118,8 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
         assert_eq!(copies.len(), 3, "{copies:?}");
         for frame in copies {
             assert_eq!((frame.len(), frame[23]), (60, 1), "a truncated ICMP packet: {frame:?}");
-            // Requests are mirrored before they are marked. Replies carry the DSCP of the marked requests.
+            // Requests are mirrored before they are marked. Replies carry the DSCP of the marked
+            // requests.
             assert_eq!(frame[15], class);
         }
     }

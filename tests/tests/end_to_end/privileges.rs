@@ -7,11 +7,14 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use rustix::thread::{Uid, set_thread_uid};
 use tests::prelude::*;
 
-/// The capabilities that sandboxed threads may keep: `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and `CAP_SYS_NICE` (`linux/capability.h`).
+/// The capabilities that sandboxed threads may keep: `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and
+/// `CAP_SYS_NICE` (`linux/capability.h`).
 const CONFINED_CAPS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
-/// The capabilities that the firewall thread may keep: `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_IPC_LOCK`.
+/// The capabilities that the firewall thread may keep: `CAP_NET_ADMIN`, `CAP_NET_RAW` and
+/// `CAP_IPC_LOCK`.
 const FIREWALL_CAPS: u64 = 1 << 12 | 1 << 13 | 1 << 14;
-/// Capabilities that no thread may have: `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`, `CAP_SETUID` and `CAP_MKNOD`.
+/// Capabilities that no thread may have: `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`,
+/// `CAP_SETUID` and `CAP_MKNOD`.
 const UNUSED_CAPS: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
 
 const NOBODY: u32 = 65_534;
@@ -47,11 +50,13 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
         let cap_sets =
             ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
         if name == "firewall" {
-            // The firewall thread has no seccomp filter, because the iptables processes that it spawns would inherit one.
+            // The firewall thread has no seccomp filter, because the iptables processes that it
+            // spawns would inherit one.
             assert_eq!(cap_sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {cap_sets:x?}");
             continue;
         }
-        // `netns` and `conntrack` do privileged work for the control thread, and exist only for milliseconds.
+        // `netns` and `conntrack` do privileged work for the control thread, and exist only for
+        // milliseconds.
         let is_control = ["heddle", "porter", "netns", "conntrack"].contains(&&**name);
         assert_eq!(status_field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
@@ -64,7 +69,8 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
     }
 }
 
-/// heddle's memory must not reach swap or a core dump, because it holds the keys of peers and of the cluster.
+/// heddle's memory must not reach swap or a core dump, because it holds the keys of peers and of
+/// the cluster.
 #[test]
 fn memory_is_locked_and_excluded_from_core_dumps() {
     let rlimit = getrlimit(Resource::Core);

@@ -1,5 +1,5 @@
-//! Published ports: an external client reaches backends on any host through each host's address, and the backends see
-//! its address.
+//! Published ports: an external client reaches backends on any host through each host's address,
+//! and the backends see its address.
 
 use netdev::xdp::{MOUNT_POINT, Pins, Program};
 use perf::lab::overlay::Plan;
@@ -21,7 +21,8 @@ const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 /// The interval between datagrams of the background flows.
 const INTERVAL: Duration = Duration::from_micros(200);
 
-/// Plans two hosts with a backend each, an external client, and the services `frontend` and `host-mode`.
+/// Plans two hosts with a backend each, an external client, and the services `frontend` and
+/// `host-mode`.
 fn plan() -> Plan {
     let backends = [0, 1].map(|member| backend_json(member, V4));
     let host_mode = json!({ "target": TARGET_PORT, "published": HOST_MODE_PORT, "mode": "host" });
@@ -60,7 +61,8 @@ fn start(plan: Plan) -> (Testbed<Overlay>, Netns) {
 const DIRECT_RETURN: &str = "direct_return = true\n";
 const INTERNAL_LINE: &str = "internal = true\n";
 
-/// Underlay settings for the three ingress paths of a published port: the kernel, the kernel with an AF_XDP underlay, and AF_XDP directly.
+/// Underlay settings for the three ingress paths of a published port: the kernel, the kernel with
+/// an AF_XDP underlay, and AF_XDP directly.
 const INGRESS_SETTINGS: [&str; 3] =
     ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_return = true\n"];
 
@@ -89,8 +91,8 @@ fn check_every_host(underlay: &str) {
     }
 }
 
-/// With `direct_return`, the first published port switches the underlay from UDP sockets to AF_XDP, and removing the
-/// last one switches it back. Overlay traffic continues meanwhile.
+/// With `direct_return`, the first published port switches the underlay from UDP sockets to AF_XDP,
+/// and removing the last one switches it back. Overlay traffic continues meanwhile.
 #[test]
 fn switching_the_underlay_to_af_xdp_and_back_for_direct_return_loses_no_packet() {
     for encryption in [None, Some(Encryption::Agreed)] {
@@ -135,7 +137,8 @@ fn check_publishing_under_load(plan: Plan) {
     }
 }
 
-/// A foreign XDP program, such as another virtual switch's, is attached to the underlay device, so heddle cannot attach its own.
+/// A foreign XDP program, such as another virtual switch's, is attached to the underlay device, so
+/// heddle cannot attach its own.
 #[test]
 fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_direct_return() {
     let (mut testbed, client) = start(hosts_plan().with_underlay(DIRECT_RETURN));
@@ -156,7 +159,8 @@ fn published_ports_work_through_the_kernel_while_another_xdp_program_blocks_dire
     pins.close().unwrap();
 }
 
-/// Two hosts and a client, with one service whose backend is on the second host, and one without backends.
+/// Two hosts and a client, with one service whose backend is on the second host, and one without
+/// backends.
 fn remote_backend_plan(family: Family) -> Plan {
     let frontend = service("frontend", &tcp_and_udp(TARGET_PORT, PORT), &[backend_json(1, family)]);
     let empty_service = service("nobody", &tcp_and_udp(TARGET_PORT, HOST_MODE_PORT), &[]);
@@ -185,8 +189,8 @@ fn traceroute_ends_at_the_service() {
         for method in ["-T", "-U"] {
             for port in [&*published, &*without_backends] {
                 let hops = traceroute_hops(&client, &[method, "-p", port], ingress);
-                // Without `direct_return`, the host's kernel routes the packet and decrements its TTL, so the host's address appears as two
-                // hops.
+                // Without `direct_return`, the host's kernel routes the packet and decrements its
+                // TTL, so the host's address appears as two hops.
                 let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
                 assert_eq!(hops, [&routers[..], &host].concat(), "{method} to port {port}, {path}");
             }
@@ -202,7 +206,8 @@ fn connection_errors(client: &Netns, ingress: SocketAddr) -> [Option<ErrorKind>;
     [tcp, socket.recv(&mut [0; 67]).err()].map(|error| error.map(|error| error.kind()))
 }
 
-/// Covers a service without backends, and one whose backend was removed without the ingress host's knowledge.
+/// Covers a service without backends, and one whose backend was removed without the ingress host's
+/// knowledge.
 #[test]
 fn a_published_port_without_backends_refuses_connections() {
     let both_refused = [Some(ErrorKind::ConnectionRefused); 2];
@@ -214,7 +219,8 @@ fn a_published_port_without_backends_refuses_connections() {
             let connect_errors = connection_errors(&client, (ingress, HOST_MODE_PORT).into());
             assert_eq!(connect_errors, both_refused, "by {ingress}");
         }
-        // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
+        // Removes the backend on the second host only. The first host still lists it, and it serves
+        // connections until it has drained.
         let toml_with = |backends| service("frontend", &tcp_and_udp(TARGET_PORT, PORT), backends);
         let backends = [backend_json(1, family)];
         testbed.reconfigure(1, |text| {
@@ -299,7 +305,8 @@ fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
 #[test]
 fn backends_without_a_default_route_answer_clients_outside() {
     let (testbed, client) = start(plan().with_network(INTERNAL_LINE));
-    // Published ports must also work with strict reverse path filtering in the backends (RFC 3704, 2.2).
+    // Published ports must also work with strict reverse path filtering in the backends (RFC 3704,
+    // 2.2).
     for host in [0, 1] {
         testbed.container(host).set_sysctl("ipv4/conf/all/rp_filter", "1");
         testbed.host(host).exec("ip link set lo up");
@@ -357,7 +364,8 @@ fn direct_return_replies_bypass_the_ingress_host() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
-/// 20,000 connections must succeed, because the gateway's SNAT port range is as large as a host's ephemeral range.
+/// 20,000 connections must succeed, because the gateway's SNAT port range is as large as a host's
+/// ephemeral range.
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";

@@ -1,4 +1,5 @@
-//! The readiness gate: a process that starts, or takes over, disturbs no traffic while it lacks state.
+//! The readiness gate: a process that starts, or takes over, disturbs no traffic while it lacks
+//! state.
 
 use std::os::unix::fs::FileExt;
 
@@ -83,7 +84,8 @@ fn a_start_without_records_keeps_the_published_ports_of_other_hosts() {
     round_trip(&mut open(&client, port));
 }
 
-/// The first process has no ACLs, so it leaves no table of their flows, like a version before 0.3.0.
+/// The first process has no ACLs, so it leaves no table of their flows, like a version before
+/// 0.3.0.
 #[test]
 fn a_start_without_acl_flows_applies_the_rules_of_each_connections_initiator() {
     let plan = |client_acl: &str, server_acl: &str| {
@@ -145,7 +147,8 @@ fn an_upgrade_to_a_binary_that_cannot_take_over_the_state_is_refused() {
     flow.stop_after(100).assert_in_order();
 }
 
-/// Starts two hosts with a container each, and a service whose only backend is the second container. Returns its VIP and port too.
+/// Starts two hosts with a container each, and a service whose only backend is the second
+/// container. Returns its VIP and port too.
 fn cluster_with_a_service() -> (Testbed<Overlay>, (&'static str, u16)) {
     let testbed = start_cluster(overlay_hosts(&[1, 1]), without_objects);
     testbed.on(0).run("network create app --driver overlay --subnet 10.67.0.0/24 --encrypted");
@@ -162,8 +165,9 @@ fn cluster_with_a_service() -> (Testbed<Overlay>, (&'static str, u16)) {
     (testbed, service)
 }
 
-/// Restarts the first host without its cached records while the second host's daemon is suspended. `edit` makes its configuration from the
-/// plan's. Returns the new daemon, and the ID of the suspended one.
+/// Restarts the first host without its cached records while the second host's daemon is suspended.
+/// `edit` makes its configuration from the plan's. Returns the new daemon, and the ID of the
+/// suspended one.
 fn restart_without_records(
     testbed: &mut Testbed<Overlay>,
     edit: fn(&str) -> String,
@@ -176,7 +180,8 @@ fn restart_without_records(
     (Switch::start(testbed.lab(), testbed.host(0), &heddle(), &toml).unwrap(), peer)
 }
 
-/// Waits until the first host has stored a cluster view that contains `text`. It does so once a second.
+/// Waits until the first host has stored a cluster view that contains `text`. It does so once a
+/// second.
 fn wait_for_stored_view(testbed: &Testbed<Overlay>, text: &str) {
     let path = state_dir(testbed).join("cluster.json");
     wait_until("the view is stored", || fs::read_to_string(&path).unwrap().contains(text));
@@ -188,7 +193,8 @@ fn state_dir(testbed: &Testbed<Overlay>) -> PathBuf {
     config["host"]["state"].as_str().unwrap().into()
 }
 
-/// Replaces a configuration file by a FIFO. The new process of an upgrade reads it once more after the handoff, and then waits for [`STALL`].
+/// Replaces a configuration file by a FIFO. The new process of an upgrade reads it once more after
+/// the handoff, and then waits for [`STALL`].
 fn stall_next_upgrade(config: PathBuf, log: PathBuf) -> thread::JoinHandle<()> {
     let text = fs::read_to_string(&config).unwrap();
     fs::remove_file(&config).unwrap();
@@ -204,7 +210,8 @@ fn stall_next_upgrade(config: PathBuf, log: PathBuf) -> thread::JoinHandle<()> {
     })
 }
 
-/// Writes a script that sends the first message of a hot restart with the fields of `hello`, and exits after `delay`.
+/// Writes a script that sends the first message of a hot restart with the fields of `hello`, and
+/// exits after `delay`.
 fn fake_binary(directory: &Path, mut hello: Value, delay: Duration) -> String {
     hello["pid"] = json!("PID");
     let message = json!({ "here": hello }).to_string();

@@ -1,5 +1,5 @@
-//! heddle crashes or stops under load and restarts. Containers keep their configuration, and traffic resumes.
-//! Containers are also created and deleted while it runs.
+//! heddle crashes or stops under load and restarts. Containers keep their configuration, and
+//! traffic resumes. Containers are also created and deleted while it runs.
 
 use tests::prelude::*;
 
@@ -74,7 +74,8 @@ fn a_device_deleted_in_its_container_is_recreated() {
 fn a_device_name_conflict_is_logged() {
     let mut testbed = Testbed::start(Plan::pair(""));
     testbed.stop(Exit::Stopped);
-    // Replaces heddle's device by a veth of the same name. It lacks heddle's interface alias, so heddle must treat it as foreign.
+    // Replaces heddle's device by a veth of the same name. It lacks heddle's interface alias, so
+    // heddle must treat it as foreign.
     testbed.netns("b").change_link(DEVICE, |netlink, index| {
         netlink.delete(index)?;
         netlink.add_veth(DEVICE, "other", 1, None)
@@ -117,7 +118,8 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
         .map(|family| Paced::start(&testbed.pair("a", "b", family), Duration::from_millis(1)));
     for _ in 0..short_or_full(2, 3) {
         testbed.stop(exit);
-        // Waits for carrier loss, which flushes the containers' neighbour caches and so is the worst case for resuming traffic.
+        // Waits for carrier loss, which flushes the containers' neighbour caches and so is the
+        // worst case for resuming traffic.
         wait_until("the devices lose their carrier", || {
             kind != Kind::Tap || ["a", "b"].iter().all(|port| !testbed.link(port).unwrap().running)
         });
@@ -136,8 +138,8 @@ fn network_configuration(
     let mut addresses = testbed.netns(port).global_addresses(DEVICE);
     addresses.sort();
 
-    // Compares only the stable part of the IPv6 routes: metrics and reference counts change with use, and the link-local route appears only
-    // after DAD (RFC 4862, 5.4).
+    // Compares only the stable part of the IPv6 routes: metrics and reference counts change with
+    // use, and the link-local route appears only after DAD (RFC 4862, 5.4).
     let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| testbed.netns(port).proc_net(file));
     let ipv6 = ipv6.lines().filter(|line| !line.starts_with("fe80")).map(|line| &line[..70]);
     let ipv6: Vec<String> = ipv6.map(str::to_owned).collect();

@@ -1,5 +1,5 @@
-//! A rolling update: each backend of a service in turn is drained and replaced by a new container, while clients keep
-//! connecting.
+//! A rolling update: each backend of a service in turn is drained and replaced by a new container,
+//! while clients keep connecting.
 
 use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
@@ -9,7 +9,8 @@ use super::service_objects::run_service;
 const BACKEND_COUNT: usize = 3;
 /// The service's TCP port and UDP port.
 const PORTS: [u16; 2] = [80, 443];
-/// The number of clients per IP version, and the interval between each one's connections: 2,000 per second in all.
+/// The number of clients per IP version, and the interval between each one's connections: 2,000 per
+/// second in all.
 const CLIENT_LOAD: (usize, Duration) = (8, Duration::from_millis(8));
 /// The interval between the datagrams of a UDP flow.
 const INTERVAL: Duration = Duration::from_millis(5);
@@ -58,7 +59,8 @@ fn replying_backend(socket: &UdpSocket) -> Option<usize> {
     request_banner(socket).ok().map(|(backend, _)| backend)
 }
 
-/// Stops a flow once it has sent 20 more datagrams and at least 68 in total. Returns the backend that replied to each.
+/// Stops a flow once it has sent 20 more datagrams and at least 68 in total. Returns the backend
+/// that replied to each.
 fn stop_flow(flow: Repeater<Option<usize>>) -> Vec<Option<usize>> {
     let min_sent = (flow.count(|_| true) + 20).max(67);
     wait_until("the flow continues", || flow.count(|_| true) > min_sent);

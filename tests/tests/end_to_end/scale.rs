@@ -1,7 +1,8 @@
-//! Changes on a host with many peers and remote endpoints lose no packet. Their durations are printed.
+//! Changes on a host with many peers and remote endpoints lose no packet. Their durations are
+//! printed.
 //!
-//! `HEDDLE_PEERS` and `HEDDLE_REMOTES` set the sizes, and `HEDDLE_CHANGES` the number of changes of each kind. The
-//! defaults take a few seconds.
+//! `HEDDLE_PEERS` and `HEDDLE_REMOTES` set the sizes, and `HEDDLE_CHANGES` the number of changes of
+//! each kind. The defaults take a few seconds.
 
 use tests::prelude::*;
 
@@ -102,7 +103,8 @@ fn create_underlay(host: &Container, outside: &Container) {
     outside.change_link(NIC_PEER, Netlink::set_up);
 }
 
-/// The TOML configuration of a host with two containers and with peers that are configured but do not exist.
+/// The TOML configuration of a host with two containers and with peers that are configured but do
+/// not exist.
 fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> String {
     let mut text = format!(
         "[underlay]\ndevice = \"{NIC_PEER}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\

@@ -53,7 +53,8 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
     };
     assert_eq!(has_udp_encap(&testbed), Some(false));
     testbed.wire().router(0).unwrap().drop_packets("forward", "meta l4proto esp");
-    // Restarts both hosts, because a host does not probe a peer again once it has received ESP from it.
+    // Restarts both hosts, because a host does not probe a peer again once it has received ESP from
+    // it.
     testbed.restart(0, Exit::Stopped);
     testbed.restart(1, Exit::Stopped);
     let flow = Paced::start(&testbed.pair(0, 1, V4), Duration::from_millis(5));
@@ -82,7 +83,8 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
         testbed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &toml));
         wait_until("UDP port 4500 is bound", || is_listening(&testbed));
     }
-    // Checks that heddle reads the new sockets, by sending a packet with an unknown SPI and waiting for the drop counter.
+    // Checks that heddle reads the new sockets, by sending a packet with an unknown SPI and waiting
+    // for the drop counter.
     let (socket, address) = (testbed.host(1).bind_udp("0.0.0.0:0"), testbed.host_address(0));
     wait_until("a packet with an unknown SPI is dropped", || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
@@ -113,8 +115,8 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     assert!(nat_frames > 5, "{nat_frames}");
 }
 
-/// No rotation is due for hours, so the restart itself has to cause the key exchange. `heddle perf deadlines` bounds
-/// the time.
+/// No rotation is due for hours, so the restart itself has to cause the key exchange.
+/// `heddle perf deadlines` bounds the time.
 #[test]
 fn encrypted_traffic_resumes_with_new_keys_after_a_peer_restarts() {
     let mut testbed = start_rotating(V4, "udp", "12h");
@@ -192,8 +194,8 @@ fn check_decryption_needs_keys(testbed: &Testbed<Overlay>) {
     check_esp_traffic(testbed, 0);
 }
 
-/// Transfers TCP both ways. Asserts that each host has at least `associations` SAs, that they counted the traffic, and that no ESP packet
-/// was dropped.
+/// Transfers TCP both ways. Asserts that each host has at least `associations` SAs, that they
+/// counted the traffic, and that no ESP packet was dropped.
 fn check_esp_traffic(testbed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
     let drops = || [0, 1].map(|host| reasons.map(|reason| testbed.on(host).drops(reason)));
@@ -210,8 +212,8 @@ fn check_esp_traffic(testbed: &Testbed<Overlay>, associations: usize) {
     }
 }
 
-/// Counts the first container's ICMP echo messages that tshark can decrypt with the keys in `configuration`. The filter excludes the hosts'
-/// path MTU probes, which are echo messages too.
+/// Counts the first container's ICMP echo messages that tshark can decrypt with the keys in
+/// `configuration`. The filter excludes the hosts' path MTU probes, which are echo messages too.
 fn decrypted_echoes(testbed: &Testbed<Overlay>, file: &Path, configuration: &Path) -> usize {
     let [ipv4, ipv6] = testbed.plan().addresses(0);
     let filter = format!(

@@ -1,4 +1,5 @@
-//! Services that are created at run time: VIP allocation, draining, health checks and recovery after a crash.
+//! Services that are created at run time: VIP allocation, draining, health checks and recovery
+//! after a crash.
 
 use tests::prelude::*;
 
@@ -27,7 +28,8 @@ fn create_service(testbed: &Testbed, options: &str) -> Vec<IpAddr> {
 /// The last message of a client, after which the server closes the connection.
 const LAST_MESSAGE: [u8; 67] = [b'!'; 67];
 
-/// Runs a server in a container until it is dropped. It sends its name, and then echoes up to [`LAST_MESSAGE`].
+/// Runs a server in a container until it is dropped. It sends its name, and then echoes up to
+/// [`LAST_MESSAGE`].
 fn start_server(testbed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()> {
     let listener = testbed.netns(name).listen(("::", port));
     listener.set_nonblocking(true).unwrap();
@@ -56,7 +58,8 @@ fn connect(client: &Netns, service: SocketAddr) -> io::Result<(TcpStream, char)>
     Ok((stream, name[0].into()))
 }
 
-/// Clients that send requests continuously. A result is the name of the backend, or `None` for a failure.
+/// Clients that send requests continuously. A result is the name of the backend, or `None` for a
+/// failure.
 struct Requests([Repeater<Option<char>>; CLIENTS]);
 
 impl Requests {
@@ -85,7 +88,8 @@ impl Requests {
     }
 }
 
-/// Exchanges two messages. The backend closes first, so the client's port does not stay in TIME_WAIT.
+/// Exchanges two messages. The backend closes first, so the client's port does not stay in
+/// TIME_WAIT.
 fn request((mut stream, name): (TcpStream, char)) -> io::Result<char> {
     echo_once(&mut stream, [67; LAST_MESSAGE.len()])?;
     echo_once(&mut stream, LAST_MESSAGE)?;
@@ -154,7 +158,8 @@ fn draining_under_load_loses_no_request() {
 fn health_checks_detect_backend_failure_and_recovery() {
     let testbed = start();
     let [a, _b] = BACKENDS.map(|backend| start_server(&testbed, backend));
-    // The backends send a single letter, which is not a valid HTTP response, and do not listen on UDP. Only the TCP check can pass.
+    // The backends send a single letter, which is not a valid HTTP response, and do not listen on
+    // UDP. Only the TCP check can pass.
     for (check, expected) in [("tcp", "answered"), ("http", "no answer"), ("udp", "refused")] {
         let health_flag = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
         create_service(&testbed, &health_flag);
@@ -167,7 +172,8 @@ fn health_checks_detect_backend_failure_and_recovery() {
         run_service(&testbed, "rm frontend");
     }
 
-    // The checks are slow enough that the healthy backend is not marked down while a worker waits for a CPU.
+    // The checks are slow enough that the healthy backend is not marked down while a worker waits
+    // for a CPU.
     let vips = create_service(&testbed, " --health tcp,interval=1s,timeout=1s,rise=2,fall=3");
     let requests = Requests::start(&testbed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));

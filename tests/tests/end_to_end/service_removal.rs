@@ -4,8 +4,8 @@ use tests::prelude::*;
 
 use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};
 
-/// How often a test tries to make an API request during a removal. An attempt fails if the test's thread is descheduled until the removal
-/// is over.
+/// How often a test tries to make an API request during a removal. An attempt fails if the test's
+/// thread is descheduled until the removal is over.
 const ATTEMPTS: usize = 5;
 
 #[test]
@@ -54,8 +54,9 @@ fn check_removals_by_commands(testbed: &mut Testbed<Overlay>, flags: &str) {
     );
 }
 
-/// Checks that connections are reset and the API responds during a removal. `create` defines a service with ports 80 and 81, backed by
-/// container 1. The command `remove` removes the service or its port 80.
+/// Checks that connections are reset and the API responds during a removal. `create` defines a
+/// service with ports 80 and 81, backed by container 1. The command `remove` removes the service or
+/// its port 80.
 fn check_removal(
     testbed: &mut Testbed<Overlay>,
     create: impl Fn(&mut Testbed<Overlay>),

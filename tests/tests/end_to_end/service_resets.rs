@@ -23,8 +23,8 @@ impl ServiceSetup {
         Self { testbed, backend, service_toml, listener }
     }
 
-    /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
-    /// Returns both ends.
+    /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's
+    /// published port. Returns both ends.
     fn connect(&self) -> Vec<(String, [TcpStream; 2])> {
         let vip_paths = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
         let vip_paths =
@@ -104,8 +104,8 @@ fn both_ends_are_reset_when_a_service_or_its_port_is_removed() {
     }
 }
 
-/// Linux rate-limits challenge ACKs to one per connection per 500 ms. The backend's keepalives use up that allowance before the reset
-/// arrives.
+/// Linux rate-limits challenge ACKs to one per connection per 500 ms. The backend's keepalives use
+/// up that allowance before the reset arrives.
 #[test]
 fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
     let mut setup = ServiceSetup::start(1, "", "");

@@ -1,4 +1,5 @@
-//! Services at virtual IP addresses, with real connections: one client, and a backend on either host.
+//! Services at virtual IP addresses, with real connections: one client, and a backend on either
+//! host.
 
 use perf::lab::overlay::Plan;
 use tests::prelude::*;

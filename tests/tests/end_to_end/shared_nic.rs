@@ -1,12 +1,12 @@
-//! A NIC that heddle shares with the host, modelled by a veth to an outside namespace. The host's own traffic continues
-//! across heddle's starts and stops, while containers use the same link.
+//! A NIC that heddle shares with the host, modelled by a veth to an outside namespace. The host's
+//! own traffic continues across heddle's starts and stops, while containers use the same link.
 
 use tests::prelude::*;
 
 const HOST_LAST_OCTET: u8 = 201;
 const OUTSIDE_LAST_OCTET: u8 = 202;
-/// The last octets of extra addresses whose neighbour entries the test flushes. A flush can lose a packet, so the long-lived TCP session uses
-/// other addresses.
+/// The last octets of extra addresses whose neighbour entries the test flushes. A flush can lose a
+/// packet, so the long-lived TCP session uses other addresses.
 const FLUSHED_LAST_OCTETS: [u8; 2] = [203, 204];
 
 test_cases! {
@@ -22,7 +22,8 @@ fn auto_selects_af_packet_for_a_veth_parent() {
     check_shared_nic(Kind::default(), "auto", io_mode);
 }
 
-/// The XDP program counts the frames that it redirects to heddle (`taken`) and those that it passes to the host.
+/// The XDP program counts the frames that it redirects to heddle (`taken`) and those that it passes
+/// to the host.
 #[test]
 fn xdp_counts_redirected_and_passed_frames() {
     const PING_COUNT: u16 = 67;
@@ -75,7 +76,8 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
         });
         testbed.wait_until_running();
     };
-    // Flow offload adds a `clsact` qdisc to the parent, and the kernel drops outgoing packets while it does so.
+    // Flow offload adds a `clsact` qdisc to the parent, and the kernel drops outgoing packets while
+    // it does so.
     if kind == Kind::VethPacket && mode.starts_with("af_packet") {
         session.while_paused(launch);
     } else {
@@ -99,7 +101,8 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     session.stop_and_check();
 }
 
-/// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.
+/// Connects the host to the outside namespace, and gives both ends addresses in the network's
+/// subnets.
 fn connect_lan(testbed: &Testbed) -> Container {
     let addresses = |numbers: [u8; 2]| numbers.map(|number| Plan::addresses_of(1, number)).concat();
     let outside = testbed.add_lan(1500, &addresses([OUTSIDE_LAST_OCTET, FLUSHED_LAST_OCTETS[1]]));
@@ -111,7 +114,8 @@ fn address(family: Family, number: u8) -> IpAddr {
     Plan::address_of(1, number, family)
 }
 
-/// Checks verified TCP between a container and the outside in both directions, and between two containers.
+/// Checks verified TCP between a container and the outside in both directions, and between two
+/// containers.
 fn check_containers(testbed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
         let container_ip = testbed.address("a", family);
@@ -128,7 +132,8 @@ fn check_containers(testbed: &Testbed, outside: &Container) {
     }
 }
 
-/// Checks that the host and the outside resolve each other again, and that the host receives broadcasts, as DHCP needs.
+/// Checks that the host and the outside resolve each other again, and that the host receives
+/// broadcasts, as DHCP needs.
 fn check_host(testbed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
         let [host, lan_end] = FLUSHED_LAST_OCTETS.map(|number| address(family, number));

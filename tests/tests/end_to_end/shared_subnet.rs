@@ -1,5 +1,6 @@
-//! Three hosts share a subnet on one LAN, each with its own address range. Their containers reach each other, the
-//! hosts, and a network behind an external router. Each address gets exactly one ARP reply.
+//! Three hosts share a subnet on one LAN, each with its own address range. Their containers reach
+//! each other, the hosts, and a network behind an external router. Each address gets exactly one
+//! ARP reply.
 
 use etherparse::ArpOperation;
 use tests::prelude::*;
@@ -98,8 +99,8 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
     endpoints
 }
 
-/// Every container reaches all others, the router, the addresses behind it and the other hosts. Every host reaches the
-/// other hosts and the router.
+/// Every container reaches all others, the router, the addresses behind it and the other hosts.
+/// Every host reaches the other hosts and the router.
 fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     for (version, family) in Family::BOTH.into_iter().enumerate() {
         let router_ips = [Plan::address_of(1, 1, family), ROUTED_IPS[version].parse().unwrap()];
@@ -120,7 +121,8 @@ fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoin
             wait_for_reply(router, host_ip(number, family));
         }
     }
-    // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
+    // A container cannot reach its own host: frames that heddle sends on the NIC do not return to
+    // the host's stack.
     let (endpoint, to) = (&endpoints[0], host_ip(0, V4));
     let container = beds[endpoint.bed_index].container(endpoint.port);
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
@@ -145,8 +147,8 @@ fn check_tcp(beds: &[Testbed], endpoints: &[Endpoint]) {
 /// The IPv4 address and the MAC address in an ARP reply.
 type ArpReply = ([u8; 4], [u8; 6]);
 
-/// Each used address gets one ARP reply, from its owner, and an unused one gets none. heddle replies as the gateway
-/// only where that is configured.
+/// Each used address gets one ARP reply, from its owner, and an unused one gets none. heddle
+/// replies as the gateway only where that is configured.
 fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[Endpoint]) {
     let [router, arp_client] = lan_hosts;
     let mac_of = |container: &Container, device| container.link(device).unwrap().mac.0;

@@ -1,5 +1,5 @@
-//! A soak test. Endpoints, services and ACLs change, keys rotate, and captures and traces run, while background flows
-//! must lose nothing. Memory must not grow, and the counters must add up.
+//! A soak test. Endpoints, services and ACLs change, keys rotate, and captures and traces run,
+//! while background flows must lose nothing. Memory must not grow, and the counters must add up.
 //!
 //! `HEDDLE_SOAK` sets the duration in seconds. The default is for CI.
 
@@ -9,7 +9,8 @@ use tests::prelude::*;
 /// The interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
-/// The permitted growth of private memory after the first quarter of the run. The allocator need not return freed memory to the kernel.
+/// The permitted growth of private memory after the first quarter of the run. The allocator need
+/// not return freed memory to the kernel.
 const MAX_GROWTH_BYTES: u64 = 2 << 20;
 /// The number of rounds between two reloads, and between two captures.
 const RELOAD_ROUNDS: usize = 8;
@@ -25,7 +26,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     serve(testbed.container(1), PORT, 1);
     serve(testbed.container(2), PORT, 2);
     testbed.wait_for_keys();
-    // Until the ESP keys were negotiated, the containers' multicast to the peer was dropped. Those drops are excluded.
+    // Until the ESP keys were negotiated, the containers' multicast to the peer was dropped. Those
+    // drops are excluded.
     let initial_drops = [0, 1].map(|host| testbed.on(host).drop_counts());
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
@@ -47,7 +49,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let mut mem_samples: Vec<[u64; 2]> = Vec::new();
     let mut spis_seen = BTreeMap::new();
     let mut probes = ArpProbes::listen(&testbed);
-    // The first two captures each allocate buffers, so they must run before the initial memory sample.
+    // The first two captures each allocate buffers, so they must run before the initial memory
+    // sample.
     (0..2).for_each(|_| capture_and_trace(&testbed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_ROUNDS {
         run_round(&mut testbed, &guest, rounds);
@@ -92,8 +95,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     assert_expected_drops(&initial_drops[1], &testbed.on(1), "hairpin");
 }
 
-/// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
-/// short run.
+/// Two containers on one host and one on the other, in an encrypted network. Keys rotate every
+/// minute, or faster in a short run.
 fn plan(duration: Duration) -> Plan {
     let plan = overlay_hosts(&[2, 1]).encrypted().with_network(&acl_setting(0));
     let key_lifetime =
@@ -145,7 +148,8 @@ fn capture_and_trace(testbed: &Testbed<Overlay>) {
     testbed.on(1).run("trace --count 10 --json");
 }
 
-/// A host's memory growth in KiB: the median of the last quarter of the samples minus that of the second quarter.
+/// A host's memory growth in KiB: the median of the last quarter of the samples minus that of the
+/// second quarter.
 fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
     let median_from = |from: usize| {
@@ -176,8 +180,8 @@ impl FrameCounts {
         })
     }
 
-    /// Whether heddle has received every packet that the container has sent since `before`, and the container has lost
-    /// none of heddle's. The kernel counts a GRO batch as one packet.
+    /// Whether heddle has received every packet that the container has sent since `before`, and the
+    /// container has lost none of heddle's. The kernel counts a GRO batch as one packet.
     fn is_consistent_since(&self, before: &Self) -> bool {
         let kernel = self.kernel - before.kernel;
         let [received, sent] = [self.port_rx - before.port_rx, self.port_tx - before.port_tx];
@@ -185,8 +189,9 @@ impl FrameCounts {
     }
 }
 
-/// Counts the unicast ARP probes (RFC 1122, 2.3.2.1) that the client's kernel sends to the removed guest endpoint. heddle floods them to
-/// the client's neighbour, where this counts them, and to the other host, which drops them as `hairpin`.
+/// Counts the unicast ARP probes (RFC 1122, 2.3.2.1) that the client's kernel sends to the removed
+/// guest endpoint. heddle floods them to the client's neighbour, where this counts them, and to the
+/// other host, which drops them as `hairpin`.
 struct ArpProbes {
     neighbor: Raw,
     count: u64,
@@ -197,7 +202,8 @@ impl ArpProbes {
         Self { neighbor: Raw::open(testbed.container(1), DEVICE), count: 0 }
     }
 
-    /// Forces the client's kernel to send ARP probes now; a short run would end before it sent any by itself.
+    /// Forces the client's kernel to send ARP probes now; a short run would end before it sent any
+    /// by itself.
     fn trigger(testbed: &Testbed<Overlay>) {
         let entry = format!("{TRANSIENT_ENDPOINT_IP} lladdr {TRANSIENT_ENDPOINT_MAC} dev {DEVICE}");
         testbed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
@@ -214,7 +220,8 @@ impl ArpProbes {
     }
 }
 
-/// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or `counted_reason`, which the caller checks.
+/// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or `counted_reason`, which the
+/// caller checks.
 fn assert_expected_drops(before: &BTreeMap<String, u64>, host: &Client, counted_reason: &str) {
     let mut new_drops = host.drop_counts();
     new_drops.iter_mut().for_each(|(reason, count)| *count -= before.get(reason).unwrap_or(&0));
@@ -224,6 +231,6 @@ fn assert_expected_drops(before: &BTreeMap<String, u64>, host: &Client, counted_
     assert!(new_drops.keys().all(|reason| is_expected(reason)), "{new_drops:?}");
 }
 
-/// Harmless drop reasons: a container's kernel sends on a new device before its port is in a network, sends to groups without other
-/// members, and probes the VIPs of removed services.
+/// Harmless drop reasons: a container's kernel sends on a new device before its port is in a
+/// network, sends to groups without other members, and probes the VIPs of removed services.
 const EXPECTED_DROPS: [&str; 3] = ["no_network", "no_receiver", "no_route"];

@@ -8,7 +8,8 @@ use super::cluster::without_objects;
 /// The plugin's name on all nodes.
 const DRIVER: &str = "heddle";
 const TAGGED_DRIVER: &str = "heddle:latest";
-/// A non-default VXLAN port, because Docker's swarm mode occupies heddle's default VXLAN and cluster ports.
+/// A non-default VXLAN port, because Docker's swarm mode occupies heddle's default VXLAN and
+/// cluster ports.
 const VXLAN_PORT: u16 = 4790;
 const CLUSTER_PORT: u16 = 7950;
 const CREATE_SERVICE: &str = "service create --detach --no-resolve-image --name app --network web \

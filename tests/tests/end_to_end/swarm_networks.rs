@@ -72,7 +72,8 @@ fn the_swarms_list_of_networks_decides_their_settings_routes_and_removal() {
         "(heddle doctor || true) | grep 'FAILED *network invalid .*no option `colour`.*Fix'",
     );
 
-    // The worker still has the task when the manager removes the network, and so creates it in the cluster again.
+    // The worker still has the task when the manager removes the network, and so creates it in the
+    // cluster again.
     let service =
         "--name slow --network chosen --constraint node.role==worker --stop-grace-period 4s";
     manager.run(&format!(
@@ -109,7 +110,8 @@ fn containers_work_with_ipv6_and_with_several_subnets() {
     testbed.hosts.iter().for_each(Machine::remove_containers);
 }
 
-/// Both engines give their first container the same IPv6 address. Engine 28 allocates no such network, with any driver.
+/// Both engines give their first container the same IPv6 address. Engine 28 allocates no such
+/// network, with any driver.
 #[test]
 #[ignore = "tests/run docker-slow"]
 fn engine_20_assigns_duplicate_addresses_from_an_ipv6_subnet() {

@@ -32,7 +32,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
         });
     }
     assert!(worker.run("heddle show sas").contains("host-a"), "the network is encrypted");
-    // Requests port 81 of the VIP, which the service does not publish; it must still be balanced across all tasks.
+    // Requests port 81 of the VIP, which the service does not publish; it must still be balanced
+    // across all tasks.
     let fetch_script =
         r#"timeout 30 docker exec $task sh -c "$(yes 'wget -qO- frontend:81' | head -n 40)""#;
     let expect_3_tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
@@ -42,8 +43,9 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     manager.run("docker network create -d heddle local");
     manager.run("docker run --rm --network local web true");
 
-    // Docker removes a node's network with its last task, and then starts the replacement task twice. Engine 28 can mistake the end of the
-    // first attempt for the end of the second. So this test never stops all tasks of a node before their replacements start.
+    // Docker removes a node's network with its last task, and then starts the replacement task
+    // twice. Engine 28 can mistake the end of the first attempt for the end of the second. So this
+    // test never stops all tasks of a node before their replacements start.
     let placement = "--network mynet --constraint node.role==manager";
     manager.run(&format!("docker service create --detach --name other {placement} nginx"));
     let parallel_update = "--update-parallelism 0 --update-order start-first";
@@ -65,7 +67,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     }
 }
 
-/// Imitates the listener and the DNAT rule that Docker's ingress network creates for a published port on kernels with IPVS.
+/// Imitates the listener and the DNAT rule that Docker's ingress network creates for a published
+/// port on kernels with IPVS.
 fn add_swarm_ingress_rules(host: &Machine) {
     host.spawn("ingress", "busybox httpd -f -p 8080");
     host.run("iptables -t nat -I PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.255.254");

@@ -1,9 +1,11 @@
-//! A subnet that a swarm chose, whose addresses the site's machines have too. The tests need no engine: they mark the network themselves.
+//! A subnet that a swarm chose, whose addresses the site's machines have too. The tests need no
+//! engine: they mark the network themselves.
 
 use tests::prelude::*;
 
 const HOST: &str = "192.0.2.11";
-/// Machines of the site with the addresses of the network's gateway, of its endpoint, of nothing in it, and outside its subnet.
+/// Machines of the site with the addresses of the network's gateway, of its endpoint, of nothing in
+/// it, and outside its subnet.
 const SITE: [&str; 4] = ["10.0.1.1", "10.0.1.5", "10.0.1.200", "198.51.100.7"];
 
 const NETWORK_TOML: &str = r#"
@@ -80,7 +82,8 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
     assert_contains(&host.error_of(&curl("task", "198.51.100.7")), "timed out");
     host.run("nft delete table ip site");
 
-    // As wg-quick does, another program routes everything by a rule that precedes all others. It also removes heddle's rule.
+    // As wg-quick does, another program routes everything by a rule that precedes all others. It
+    // also removes heddle's rule.
     host.run("ip route add default via 192.0.2.12 table 67 && ip rule add priority 900 not to 192.0.2.0/24 table 67");
     host.run("ip rule add priority 800 table main suppress_prefixlength 0");
     host.retry(

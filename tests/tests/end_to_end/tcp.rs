@@ -1,5 +1,5 @@
-//! TCP between containers, with every byte verified. Faults with partial checksums and GSO packets break TCP but not
-//! ping.
+//! TCP between containers, with every byte verified. Faults with partial checksums and GSO packets
+//! break TCP but not ping.
 
 use tests::prelude::*;
 
@@ -8,12 +8,14 @@ test_cases! {
     tcp_is_intact_with_offloads_at_mtu_9000: check_transfers(9000, [true, true]),
     tcp_is_intact_without_offloads_at_mtu_1500: check_transfers(1500, [false, false]),
     tcp_is_intact_without_offloads_at_mtu_9000: check_transfers(9000, [false, false]),
-    /// One container sends GSO packets and partial checksums, which the switch must complete for the other.
+    /// One container sends GSO packets and partial checksums, which the switch must complete for
+    /// the other.
     tcp_is_intact_with_offloads_on_one_side_only: check_transfers(1500, [true, false]),
 }
 
 fn check_transfers(mtu: u32, offloads: [bool; 2]) {
-    // Uses TAPs, because veths reorder a sender's packets between CPUs, which causes retransmissions. The module `kinds` tests veths.
+    // Uses TAPs, because veths reorder a sender's packets between CPUs, which causes
+    // retransmissions. The module `kinds` tests veths.
     let testbed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).with_all_ports_as(Kind::Tap));
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = testbed.drops("port_failed");
@@ -40,8 +42,8 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     }
 }
 
-/// Sends about `bytes` between two ports over IPv4 and IPv6, with one and with eight streams, in both directions.
-/// `check` gets each transfer's description, streams and retransmissions.
+/// Sends about `bytes` between two ports over IPv4 and IPv6, with one and with eight streams, in
+/// both directions. `check` gets each transfer's description, streams and retransmissions.
 pub(super) fn transfer_matrix(
     testbed: &Testbed,
     [a, b]: [&str; 2],
@@ -51,7 +53,8 @@ pub(super) fn transfer_matrix(
     for pair in Family::BOTH.map(|family| testbed.pair(a, b, family)) {
         for streams in [1, 8] {
             for direction in [Direction::ClientSends, Direction::ServerSends] {
-                // Each stream sends 67 extra bytes, so that its length is not a multiple of the segment size.
+                // Each stream sends 67 extra bytes, so that its length is not a multiple of the
+                // segment size.
                 let result = transfer(&pair, streams, bytes / streams + 67, direction);
                 let case = format!("{}, {streams} streams, {direction:?}", pair.address);
                 check(&case, streams, result.retransmissions());
@@ -60,7 +63,8 @@ pub(super) fn transfer_matrix(
     }
 }
 
-/// Keeps a sender from retransmitting or overflowing a queue while a worker or its peer waits for a CPU.
+/// Keeps a sender from retransmitting or overflowing a queue while a worker or its peer waits for a
+/// CPU.
 fn tune_for_delays(testbed: &Testbed, port: &str, peer: &str) {
     let netns = testbed.netns(port);
     // Tail loss probes count as retransmissions.

@@ -36,7 +36,8 @@ impl Terminal {
         })
     }
 
-    /// The terminal state that a program can change: tty settings, cursor, alternate screen and mouse mode.
+    /// The terminal state that a program can change: tty settings, cursor, alternate screen and
+    /// mouse mode.
     fn tty_state(&self) -> (String, String) {
         let tty = self.tmux(&["display", "-p", "#{pane_tty}"]);
         let flags = "#{cursor_flag} #{alternate_on} #{mouse_any_flag}";
@@ -98,7 +99,8 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let screen = terminal.wait_for(&testbed, "the shell again", |screen| {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
-    // Removes all white space, because the position at which the command line wraps depends on the length of the binary's path.
+    // Removes all white space, because the position at which the command line wraps depends on the
+    // length of the binary's path.
     let joined_lines: String = screen.split_whitespace().collect();
     assert!(joined_lines.contains("--interval200ms"), "{screen}");
     // tmux reports the new size to programs after a delay.
@@ -115,7 +117,8 @@ fn show_watch_prints_rates() {
     let rates = eventually("a rate", || {
         testbed.can_ping("a", "b", V4);
         let row = lines.find_map(|line| line.ok().filter(|line| line.starts_with("a ")))?;
-        // Skips the nine words before the counters: name, network, origin, device in netns, MAC and two addresses.
+        // Skips the nine words before the counters: name, network, origin, device in netns, MAC and
+        // two addresses.
         let cells: Vec<&str> = row.split_whitespace().skip(9).collect();
         (cells[1] != "-" && cells[1] != "0").then(|| cells[1].to_owned())
     });

@@ -40,7 +40,8 @@ fn a_trace_stops_when_its_client_is_killed() {
     });
 }
 
-/// Runs a command, lets `a` ping `b` as soon as the workers have set `flag`, and returns the command's output.
+/// Runs a command, lets `a` ping `b` as soon as the workers have set `flag`, and returns the
+/// command's output.
 pub(super) fn output_during_ping(testbed: &Testbed, arguments: &str, flag: &str) -> Vec<u8> {
     let child = testbed.command(arguments).stdout(Stdio::piped()).spawn().unwrap();
     testbed.wait_for_workers(flag, true);

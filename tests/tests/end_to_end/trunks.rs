@@ -1,5 +1,5 @@
-//! VLAN trunks on every kind of port. Known frames are sent from the wire and from trunk endpoints, directly and
-//! through a Linux bridge, which carries tags out of band.
+//! VLAN trunks on every kind of port. Known frames are sent from the wire and from trunk endpoints,
+//! directly and through a Linux bridge, which carries tags out of band.
 
 use dataplane::offload::{Checksum, Gso};
 use dataplane::wire::checksum;
@@ -15,7 +15,8 @@ use super::ovs::{TRANSFER_BYTES, VLANS, start_ovs, vlan_pairs};
 /// The device behind a Linux bridge, like that of a virtual machine.
 const BRIDGED_DEVICE: &str = "vm0";
 
-/// One endpoint of each port kind. Depending on the test, all are trunk ports, or the first three are access ports in one VLAN each.
+/// One endpoint of each port kind. Depending on the test, all are trunk ports, or the first three
+/// are access ports in one VLAN each.
 const ENDPOINTS: [(&str, Kind); 5] = [
     ("tap", Kind::Tap),
     ("packet", Kind::VethPacket),
@@ -32,7 +33,8 @@ const OUTSIDE_INDEX: usize = 3;
 
 type Tags = &'static [Tag];
 
-/// Test cases for a trunk of VLANs 10 and 20 with native VLAN 1: the ingress tags, and the egress tags on other trunks or the drop reason.
+/// Test cases for a trunk of VLANs 10 and 20 with native VLAN 1: the ingress tags, and the egress
+/// tags on other trunks or the drop reason.
 const TRUNK_CASES: [(Tags, Result<Tags, &str>); 13] = [
     (&[], Ok(&[])),
     (&[(C_TAG, 1)], Ok(&[])),
@@ -51,8 +53,8 @@ const TRUNK_CASES: [(Tags, Result<Tags, &str>); 13] = [
 
 const MTU: usize = 1500;
 
-/// The MTU that a packet socket needs to send a full frame with an 802.1ad tag. The kernel allows four extra bytes only
-/// for an 802.1Q tag.
+/// The MTU that a packet socket needs to send a full frame with an 802.1ad tag. The kernel allows
+/// four extra bytes only for an 802.1Q tag.
 const TAGGED_MTU: u32 = 1504;
 
 /// The tags of the full-size frames, which are the same on ingress and egress.
@@ -114,7 +116,8 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     }
     check_outbound(&testbed, &mut sockets);
 
-    // The restarted process must still restore the NIC's VLAN offload, although the killed process disabled it.
+    // The restarted process must still restore the NIC's VLAN offload, although the killed process
+    // disabled it.
     testbed.restart(Exit::Killed);
     testbed.wait_for_parent();
     assert!(!strips_vlan_tags(&testbed));
@@ -138,7 +141,8 @@ fn tcp_passes_through_trunk_ports_on_pre_existing_devices() {
     }
 }
 
-/// Checks verified TCP in both directions across the trunk. With AF_PACKET it must cross as GSO packets.
+/// Checks verified TCP in both directions across the trunk. With AF_PACKET it must cross as GSO
+/// packets.
 fn check_tcp(testbed: &Testbed, kind: Kind, pair: &Pair<'_>) {
     wait_for_tcp(pair);
     for direction in [Direction::ClientSends, Direction::ServerSends] {
@@ -165,7 +169,8 @@ fn sockets(testbed: &Testbed, count: usize, device: &str, outside: (&Container, 
     containers.chain([Raw::open(outside.0.netns(), outside.1)]).collect()
 }
 
-/// Disables VLAN tag offload on a veth, which would otherwise pass tags to its peer as metadata that AF_XDP cannot see.
+/// Disables VLAN tag offload on a veth, which would otherwise pass tags to its peer as metadata
+/// that AF_XDP cannot see.
 fn disable_tag_offload(container: &Container, device: &str) {
     container.inside(|| ethtool::switch(device, &ethtool::TAG_INSERTION, false));
 }
@@ -196,14 +201,16 @@ fn check_tags(testbed: &Testbed, sockets: &mut [Raw]) {
             assert!(received == expected, "from {sender} to {index}: {:02x?}", headers(&received));
         }
     }
-    // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
+    // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress
+    // port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
     let expected_drops =
         [old_native_tag + 2 * copies * (copies + 1), old_unknown_vlan + 2 * (copies + 1)];
     wait_for_eq("the invalid frames are dropped", &expected_drops, drops);
 }
 
-/// Frames from the LAN: their tags, and the receiver with the tags that it sees, or `None` for a drop. The native VLAN has no ID.
+/// Frames from the LAN: their tags, and the receiver with the tags that it sees, or `None` for a
+/// drop. The native VLAN has no ID.
 const INBOUND_CASES: [(Tags, Option<(usize, Tags)>); 8] = [
     (&[(C_TAG, 10)], Some((TAP_INDEX, &[]))),
     (&[(S_TAG, 0xe014)], Some((AF_XDP_INDEX, &[]))),
@@ -238,7 +245,8 @@ fn check_inbound(testbed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
     wait_until("unknown VLANs are dropped", || testbed.drops("unknown_vlan") == old_drops + 2);
 }
 
-/// Test cases for frames from endpoints: the sender, the tags that it sends, and the tags on the wire or the drop reason.
+/// Test cases for frames from endpoints: the sender, the tags that it sends, and the tags on the
+/// wire or the drop reason.
 const OUTBOUND_CASES: [(usize, Tags, Result<Tags, &str>); 10] = [
     (TAP_INDEX, &[], Ok(&[(C_TAG, 10)])),
     (TAP_INDEX, &[(C_TAG, 0xa000)], Ok(&[(C_TAG, 0xa00a)])),
@@ -290,7 +298,8 @@ fn case_frame(sender: usize, case: usize, tags: &[Tag]) -> Vec<u8> {
     test_frame([[0xff; 6], mac(sender, case)], case, tags)
 }
 
-/// Sends a GSO packet in VLAN 10 from every socket. The others must receive all of its payload, segmented or not.
+/// Sends a GSO packet in VLAN 10 from every socket. The others must receive all of its payload,
+/// segmented or not.
 fn check_gso_packets(sockets: &mut [Raw]) {
     for sender in 0..sockets.len() {
         let (frame, offload) = gso_packet(sender);

@@ -1,5 +1,5 @@
-//! Runs the `console` blocks of `docs/guide/tutorial.md` on two hosts, and compares the output that the
-//! page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
+//! Runs the `console` blocks of `docs/guide/tutorial.md` on two hosts, and compares the output that
+//! the page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
 
 use tests::prelude::*;
 

@@ -33,7 +33,8 @@ fn udp_gso_segments_arrive_intact() {
     for offloads in [true, false] {
         set_offloads(&testbed, offloads);
         for family in Family::BOTH {
-            // Each case is (segment count, size of the last segment). 44 segments of 1,400 bytes are near the 64 KiB limit of a GSO packet.
+            // Each case is (segment count, size of the last segment). 44 segments of 1,400 bytes
+            // are near the 64 KiB limit of a GSO packet.
             for (count, last) in [(2, 1), (7, 1399), (44, 67)] {
                 let case = format!("{family:?}, {count} segments, offloads {offloads}");
                 check_segments(&testbed, family, count, last, &case);

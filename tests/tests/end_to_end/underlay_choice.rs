@@ -1,5 +1,5 @@
-//! An underlay that names no device follows the swarm's data path, or else the default route. These tests report the data path as the
-//! Docker integration does; `swarm_faults` has real engines.
+//! An underlay that names no device follows the swarm's data path, or else the default route. These
+//! tests report the data path as the Docker integration does; `swarm_faults` has real engines.
 
 use tests::prelude::*;
 

@@ -49,7 +49,8 @@ fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
 #[test]
 fn direct_return_avoids_af_xdp_while_a_peer_is_routed_through_another_device() {
     let mut testbed = start();
-    // The kernel routes to the peer through a macvlan, which AF_XDP on the underlay device cannot use.
+    // The kernel routes to the peer through a macvlan, which AF_XDP on the underlay device cannot
+    // use.
     let route = format!("{} dev side", testbed.host_address(1));
     testbed.host(0).exec(&format!("ip link add side link {DEVICE} up type macvlan"));
     testbed.host(0).exec(&format!("ip route add {route}"));
@@ -67,7 +68,8 @@ fn direct_return_avoids_af_xdp_while_a_peer_is_routed_through_another_device() {
     check_overlay(&testbed);
 }
 
-/// Starts a heddle host with an echo server in its container, and a kernel VXLAN peer that also acts as the external client.
+/// Starts a heddle host with an echo server in its container, and a kernel VXLAN peer that also
+/// acts as the external client.
 fn start() -> Testbed<Overlay> {
     // With `direct_return`, publishing a port makes the I/O mode `auto` choose AF_XDP.
     let plan = overlay_hosts(&[1]).with_kernel_host(1).with_underlay("direct_return = true\n");

@@ -1,4 +1,5 @@
-//! heddle follows the underlay device: it may appear late, lose and regain its address, or change its MTU.
+//! heddle follows the underlay device: it may appear late, lose and regain its address, or change
+//! its MTU.
 
 use api::show::ports::{Port, State};
 use perf::lab::underlay::DEVICE;
@@ -46,7 +47,8 @@ fn traffic_resumes_after_renewal_of_a_configured_address() {
     check_address_renewal("af_xdp", V6, false);
 }
 
-/// Removes and restores the address, as a DHCP renewal can: first at once, and then after heddle has detected the loss.
+/// Removes and restores the address, as a DHCP renewal can: first at once, and then after heddle
+/// has detected the loss.
 fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
     let testbed = start(io, family, finds_address);
     for waits_for_loss in [false, true] {
@@ -86,7 +88,8 @@ test_cases! {
     the_peer_mtu_follows_the_device_mtu_with_af_xdp: check_mtu_change("af_xdp"),
 }
 
-/// Checks that the MTU towards peers follows the underlay device's MTU down and up again, while containers keep their MTU.
+/// Checks that the MTU towards peers follows the underlay device's MTU down and up again, while
+/// containers keep their MTU.
 fn check_mtu_change(io: &str) {
     let testbed = start(io, V4, true);
     let peer_field =

@@ -1,6 +1,6 @@
-//! An AF_XDP underlay on a device that the host also uses. heddle takes only VXLAN with its own VNIs. All other traffic
-//! stays with the host, including that of a kernel VXLAN device on the same UDP port. The peer is another heddle or the
-//! kernel.
+//! An AF_XDP underlay on a device that the host also uses. heddle takes only VXLAN with its own
+//! VNIs. All other traffic stays with the host, including that of a kernel VXLAN device on the same
+//! UDP port. The peer is another heddle or the kernel.
 
 use dataplane::ids::Vni;
 use perf::lab::overlay::{Plan, VNI};
@@ -57,7 +57,8 @@ fn check_host(testbed: &Testbed<Overlay>, session: &Session) {
     for (from, to) in [(0, 1), (1, 0)] {
         let host = testbed.host(from);
         assert_eq!(host.ping(kernel_vxlan_address(to), 3, 56).received, 3, "the kernel's VXLAN");
-        // The session is paused for the flush, because deleting a neighbour entry drops the packets that are queued on it.
+        // The session is paused for the flush, because deleting a neighbour entry drops the packets
+        // that are queued on it.
         let flush_cmd =
             format!("ip neigh del {} dev {}", testbed.host_address(to), underlay::DEVICE);
         session.while_paused(|| host.exec(&flush_cmd));

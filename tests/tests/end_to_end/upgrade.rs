@@ -1,11 +1,13 @@
-//! Hot restart with `heddle upgrade`: no packet is lost or reordered, and a failed upgrade changes nothing.
+//! Hot restart with `heddle upgrade`: no packet is lost or reordered, and a failed upgrade changes
+//! nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::iter::successors;
 
 use tests::prelude::*;
 
-/// The interval between the datagrams of a flow. Two flows run at a time, one per direction or per IP version.
+/// The interval between the datagrams of a flow. Two flows run at a time, one per direction or per
+/// IP version.
 const INTERVAL: Duration = Duration::from_micros(100);
 
 const MIN_CONNECTIONS: u64 = 100_000;
@@ -66,7 +68,8 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     for (binary, message) in &bad_binaries {
         assert_contains(&testbed.upgrade(&["--binary", binary]).unwrap_err(), message);
     }
-    // Two invalid configurations: one fails at once, and the other after the state has been handed over.
+    // Two invalid configurations: one fails at once, and the other after the state has been handed
+    // over.
     let path = directory.join("host.toml");
     let valid_config = fs::read_to_string(&path).unwrap();
     let underlay_toml = "\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"";
@@ -94,8 +97,8 @@ fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     stop_without_loss(flow);
 }
 
-/// Writes a script that runs heddle and kills it as soon as it has taken over. The script raises its priority, so that the kill falls
-/// within the 100 ms rollback window even on a busy machine.
+/// Writes a script that runs heddle and kills it as soon as it has taken over. The script raises
+/// its priority, so that the kill falls within the 100 ms rollback window even on a busy machine.
 fn crashing_binary(directory: &Path) -> String {
     let (fifo, heddle) = (directory.join("log"), heddle());
     let (fifo, heddle) = (fifo.display(), heddle.display());
@@ -106,7 +109,8 @@ fn crashing_binary(directory: &Path) -> String {
     write_script(&directory.join("crashes"), &text).display().to_string()
 }
 
-/// The new process receives the SAs before it fails, and encrypts packets with them before it is killed.
+/// The new process receives the SAs before it fails, and encrypts packets with them before it is
+/// killed.
 #[test]
 fn a_failed_upgrade_reuses_no_esp_nonce() {
     let mut testbed = start_encrypted("udp", "");
@@ -162,8 +166,8 @@ fn loss_free_rate(testbed: &Testbed<Overlay>) -> u32 {
     rates.take_while(|rate| is_loss_free(rate) || is_loss_free(rate)).last().expect("a rate")
 }
 
-/// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams in both directions at
-/// the rate that `rate` returns, in packets per second.
+/// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams
+/// in both directions at the rate that `rate` returns, in packets per second.
 fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> u32) {
     let backends = overlay_hosts(&[1, 1]).addresses(1).map(|address| json!({ "address": address }));
     let udp_port = |port| json!({ "target": port, "protocol": "udp" });
@@ -184,7 +188,8 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
         }
         connection_count(&testbed.on(0)) >= MIN_CONNECTIONS
     });
-    // The ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
+    // The ping queues behind the earlier datagrams, so its reply shows that they have all been
+    // processed.
     testbed.wait_for_ping([0, 1]);
     let rate = rate(&testbed);
     let connections = connection_count(&testbed.on(0));
@@ -202,7 +207,8 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 
 /// Two hosts with a container each, in an encrypted network whose keys are negotiated.
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
-    // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are invisible to a capture on the host.
+    // Puts a bridge between the hosts to capture on, because frames that AF_XDP receives are
+    // invisible to a capture on the host.
     let plan = overlay_pair(V4, io).with(|plan| plan.underlay.tapped = true);
     let testbed = Testbed::start(plan.encrypted().with_toml(tables));
     testbed.wait_for_encryption();
@@ -237,7 +243,8 @@ fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     let (mut nonces, mut reused_nonces) = (HashMap::new(), 0_usize);
     for frame in frames.iter().flatten() {
         let Some(nonce) = nonce(frame) else { continue };
-        // Each frame is captured twice, entering and leaving the bridge, so a nonce counts as reused only if the frames differ.
+        // Each frame is captured twice, entering and leaving the bridge, so a nonce counts as
+        // reused only if the frames differ.
         reused_nonces += usize::from(*nonces.entry(nonce).or_insert(frame) != frame);
     }
     println!("figure: {} ESP packets on the wire, {reused_nonces} reused nonces", nonces.len());
@@ -265,7 +272,8 @@ fn connections_to_a_service_survive_an_upgrade() {
         }
         connection_count(&testbed) >= min_connections
     });
-    // A ping queues behind the earlier datagrams, so its reply shows that they have all been processed.
+    // A ping queues behind the earlier datagrams, so its reply shows that they have all been
+    // processed.
     for client in ["x", "y"] {
         testbed.netns(client).wait_for_ping(testbed.address("server", V4));
         assert_eq!(testbed.ping(client, "server", V4).lost(), 0);
@@ -284,7 +292,8 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     let mut testbed =
         Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap).port("x", "").of(Kind::VethXdp));
     let [flow, reopened_flow] = ["b", "x"].map(|to| start_flow(&testbed, ["a", to], V4));
-    // Changes the port's I/O mode in the configuration, so that the new process cannot reuse its sockets.
+    // Changes the port's I/O mode in the configuration, so that the new process cannot reuse its
+    // sockets.
     let path = testbed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("af_xdp", "af_packet")).unwrap();
@@ -297,7 +306,8 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     reopened_flow.wait_for_arrival();
 }
 
-/// Resolves the neighbour and then starts a flow. Packets that wait for ARP or ND would be reordered.
+/// Resolves the neighbour and then starts a flow. Packets that wait for ARP or ND would be
+/// reordered.
 fn start_flow(testbed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
     assert_eq!(testbed.ping(from, to, family).lost(), 0);
     Paced::start(&testbed.pair(from, to, family), INTERVAL)
@@ -316,7 +326,8 @@ fn connection_count(client: &Client) -> u64 {
     report["omitted"].as_u64().unwrap() + report["connections"].as_array().unwrap().len() as u64
 }
 
-/// Stops a flow once it has sent 1,000 datagrams, and asserts that none was lost or reordered. Returns their number.
+/// Stops a flow once it has sent 1,000 datagrams, and asserts that none was lost or reordered.
+/// Returns their number.
 fn stop_without_loss(flow: Paced) -> u64 {
     let arrivals = flow.stop_after(1000);
     arrivals.assert_in_order();
@@ -332,7 +343,8 @@ fn spis(testbed: &Testbed<Overlay>, host: usize) -> HashSet<String> {
     testbed.on(host).rows("sas").iter().map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
 }
 
-/// The SPI and IV of an ESP packet over IPv4, with or without UDP encapsulation (RFC 3948, RFC 4106).
+/// The SPI and IV of an ESP packet over IPv4, with or without UDP encapsulation (RFC 3948, RFC
+/// 4106).
 fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     let offset = match (frame.get(12..14)?, *frame.get(23)?) {
         ([8, 0], 50) => 34,
@@ -343,7 +355,8 @@ fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
-/// Opens `total / 3` UDP flows to each VIP, so that two calls exceed `total`. Sending is paced so that no queue overflows.
+/// Opens `total / 3` UDP flows to each VIP, so that two calls exceed `total`. Sending is paced so
+/// that no queue overflows.
 fn open_udp_flows(client: &Container, sources: [IpAddr; 2], service_port: u16, total: u64) {
     let open = |(source, vip)| {
         let service = SocketAddr::new(ip(vip), service_port);

@@ -11,7 +11,8 @@ fn tcp_is_intact_over_two_queues() {
             Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
         check_tcp(&testbed);
         if kind.is_precreated() && kind.is_xdp() {
-            // This device has a single queue, so only one worker receives from it and the per-worker checks below do not apply.
+            // This device has a single queue, so only one worker receives from it and the
+            // per-worker checks below do not apply.
             continue;
         }
         let workers = testbed.show("workers");
@@ -30,7 +31,8 @@ fn flows_keep_their_order_over_two_queues() {
         let testbed = Testbed::start(plan(kind, "[0, 1]"));
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "b"), ("b", "a")] {
             for family in Family::BOTH {
-                // Resolves the neighbour first, because packets that wait for ARP or ND would be reordered.
+                // Resolves the neighbour first, because packets that wait for ARP or ND would be
+                // reordered.
                 assert!(testbed.can_ping(from, to, family), "{kind:?}, {family:?}");
                 let pair = testbed.pair(from, to, family);
                 let arrivals = udp::flow(&pair, &flow, testbed.cancel()).unwrap();
@@ -113,7 +115,8 @@ fn flows_stick_to_a_queue_in_both_directions() {
         let local_tap = TapSide::open(&forward, &name, local, remote);
         let remote_tap = TapSide::open(&backward, &name, remote, local);
         for flow in 0..FLOWS {
-            // Each direction sends twice, to check that a flow stays on its queue after its first packet.
+            // Each direction sends twice, to check that a flow stays on its queue after its first
+            // packet.
             for _ in 0..2 {
                 local_tap.send(1000 + flow, 2000);
                 remote_tap.send(2000, 1000 + flow);
@@ -143,7 +146,8 @@ fn check_tcp(testbed: &Testbed) {
     }
 }
 
-/// A TAP device in a container. The container's kernel transmits on it, and the test reads its queues.
+/// A TAP device in a container. The container's kernel transmits on it, and the test reads its
+/// queues.
 struct TapSide<'a> {
     container: &'a Container,
     queues: Vec<OwnedFd>,

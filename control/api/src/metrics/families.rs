@@ -175,7 +175,8 @@ fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
 }
 
 fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
-    // A backend that serves several ports of a service gets one series, with the connections of all those ports.
+    // A backend that serves several ports of a service gets one series, with the connections of all
+    // those ports.
     let mut backend_stats: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
     for listener in &snapshot.services.services {
         for backend in &listener.backends {

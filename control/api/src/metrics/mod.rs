@@ -80,7 +80,8 @@ fn spawn_server(
                 }
             });
         })?;
-    // Wait until the metrics thread has entered its sandbox, so that heddle does not report readiness earlier.
+    // Wait until the metrics thread has entered its sandbox, so that heddle does not report
+    // readiness earlier.
     let _ = ready_receiver.recv();
     Ok(thread)
 }

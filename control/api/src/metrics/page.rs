@@ -19,8 +19,9 @@ impl Page {
         self.family(name, help, [([], value)]);
     }
 
-    /// Adds a metric family. `name` lacks the prefix `heddle_`, and the samples must have distinct labels. A name that ends in `_total`
-    /// makes a counter, and any other a gauge. A family without samples is omitted.
+    /// Adds a metric family. `name` lacks the prefix `heddle_`, and the samples must have distinct
+    /// labels. A name that ends in `_total` makes a counter, and any other a gauge. A family
+    /// without samples is omitted.
     pub(super) fn family<'t, L: AsRef<[Label<'t>]>, V: Display>(
         &mut self,
         name: &str,

@@ -1,4 +1,5 @@
-//! Port counters for the metrics: one series per port, or one per network if there are too many ports.
+//! Port counters for the metrics: one series per port, or one per network if there are too many
+//! ports.
 
 use std::collections::{BTreeMap, HashSet};
 use std::mem;
@@ -18,7 +19,8 @@ pub(super) struct Row {
     pub(super) port: String,
     /// The port's network, or all networks of an uplink.
     pub(super) network: String,
-    /// The number of ports in this row that forward frames: 0 or 1, unless the row is a network's total.
+    /// The number of ports in this row that forward frames: 0 or 1, unless the row is a network's
+    /// total.
     pub(super) ports_up: usize,
     pub(super) counts: Counts,
 }
@@ -36,8 +38,8 @@ struct NetworkTotal {
     ports_up: usize,
 }
 
-/// Reads the counters of all ports. Once there have been more than `MAX_OBJECTS_PER_KIND` ports, the counters are always summed by network,
-/// so that the set of series is stable.
+/// Reads the counters of all ports. Once there have been more than `MAX_OBJECTS_PER_KIND` ports,
+/// the counters are always summed by network, so that the set of series is stable.
 pub(super) fn port_rows<'p>(
     sums: &mut Option<NetworkTotals>,
     model: &Model,
@@ -58,7 +60,8 @@ pub(super) fn port_rows<'p>(
     sums.get_or_insert_default().update(ports)
 }
 
-/// A port's counters. The underlay always reports XDP counters, even without AF_XDP, because its I/O backend can change.
+/// A port's counters. The underlay always reports XDP counters, even without AF_XDP, because its
+/// I/O backend can change.
 fn port_counts(port: &Port) -> Counts {
     let mut counts = port_counts_of(port);
     if matches!(port.owner, Owner::Underlay(_)) {
@@ -131,7 +134,8 @@ mod tests {
         let row =
             |network: &str, serving_ports, packets| (network.to_owned(), serving_ports, packets);
         assert_eq!(scrape(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
-        // Packets that a port receives between the last scrape and its removal still count towards the total.
+        // Packets that a port receives between the last scrape and its removal still count towards
+        // the total.
         port1[1].rx_packets.add(3);
         assert_eq!(scrape(&[("a", &port3), ("b", &port2)]), [row("a", 1, 139), row("b", 1, 514)]);
         assert_eq!(scrape(&[("a", &port3)]), [row("a", 1, 139)]);

@@ -35,7 +35,8 @@ struct PageCache {
     cached_page: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Serves metrics on `address`. `first_attempt` is the result of the caller's `bind`; if that failed, binding is retried.
+/// Serves metrics on `address`. `first_attempt` is the result of the caller's `bind`; if that
+/// failed, binding is retried.
 pub(super) async fn serve(
     address: SocketAddr,
     first_attempt: io::Result<std::net::TcpListener>,

@@ -58,7 +58,8 @@ pub(super) struct MetricsSnapshot {
     pub(super) pool_usage: Vec<Usage>,
 }
 
-/// The metrics of one network. The packet and drop counts are those of heddle's own IP stack at its gateway address.
+/// The metrics of one network. The packet and drop counts are those of heddle's own IP stack at its
+/// gateway address.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     pub(super) name: String,
@@ -69,7 +70,8 @@ pub(super) struct Network {
     pub(super) drops: BTreeMap<String, u64>,
 }
 
-/// The inputs of the metrics that are too slow to read on the control thread. The metrics thread reads them.
+/// The inputs of the metrics that are too slow to read on the control thread. The metrics thread
+/// reads them.
 pub(super) struct DeferredReads {
     /// The conntrack table and the current time; `None` if the table has never had an entry.
     connections: Option<(Arc<Table>, Tick)>,
@@ -126,7 +128,8 @@ impl MetricsSnapshot {
         self.sas = self.limited_rows("sas", sas::sa_rows(switch), |sa| sa);
         self.keys =
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
-        // The series limit applies to backends instead of services, because each backend has its own series.
+        // The series limit applies to backends instead of services, because each backend has its
+        // own series.
         let mut remaining_series = MAX_OBJECTS_PER_KIND;
         let is_within_limit = |service: &&Arc<model::Service>| {
             let has_room = remaining_series > 0;
@@ -164,7 +167,8 @@ impl MetricsSnapshot {
 
     fn read_dataplane(&mut self, switch: &Switch) {
         let plane = &switch.plane;
-        // Reading fails only if a worker has exited. heddle then terminates, so an empty list is acceptable.
+        // Reading fails only if a worker has exited. heddle then terminates, so an empty list is
+        // acceptable.
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
         self.mac_learning = counters::sum_learning(plane.learning());
         self.learned_macs = plane.fdb().len();
@@ -181,7 +185,8 @@ impl MetricsSnapshot {
         members.any(|member| Some(member.host) == self.cluster.host && member.role == Role::Manager)
     }
 
-    /// Counts the conntrack entries and fetches the pool usage. It runs on the metrics thread, because both are slow.
+    /// Counts the conntrack entries and fetches the pool usage. It runs on the metrics thread,
+    /// because both are slow.
     pub(super) async fn read_deferred(&mut self, deferred: DeferredReads) {
         if let Some((table, now)) = deferred.connections {
             let entries = table.iter(now).inspect(|(connection, phase)| {

@@ -73,7 +73,8 @@ fn from_json<T: serde::de::DeserializeOwned>(body: Value) -> T {
     serde_json::from_value(body).unwrap()
 }
 
-/// Returns the metric names in Prometheus text, and asserts that each has HELP and TYPE before its samples and that none is repeated.
+/// Returns the metric names in Prometheus text, and asserts that each has HELP and TYPE before its
+/// samples and that none is repeated.
 fn checked_family_names(page: &str) -> BTreeSet<&str> {
     let (mut families, mut samples) = (BTreeSet::new(), BTreeSet::new());
     let mut lines = page.lines();

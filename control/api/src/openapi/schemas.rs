@@ -39,7 +39,8 @@ pub(super) fn uint_schema() -> Value {
     json!({ "type": "integer", "minimum": 0 })
 }
 
-/// The schema of a JSON merge patch for a kind of object: every key is optional, and `null` restores its default.
+/// The schema of a JSON merge patch for a kind of object: every key is optional, and `null`
+/// restores its default.
 pub(super) fn patch_schema(kind: Kind) -> Value {
     let mut json = kind.schema().to_json();
     json["required"] = json!([]);

@@ -13,8 +13,8 @@ const OVERLAY: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\nio
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
-/// Calls that create, read and update an object of each kind. Each is `METHOD PATH [BODY]`, with the path relative to `/v1/` and object
-/// names in braces.
+/// Calls that create, read and update an object of each kind. Each is `METHOD PATH [BODY]`, with
+/// the path relative to `/v1/` and object names in braces.
 const SETUP_CALLS: &[&str] = &[
     r#"post networks {"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#,
     "get networks/{n}",
@@ -84,8 +84,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     r#"post stop {"detach": false}"#,
 ];
 
-/// Calls that need another host, a cluster view or a running capture to succeed, with their expected error
-/// statuses.
+/// Calls that need another host, a cluster view or a running capture to succeed, with their
+/// expected error statuses.
 const FAILING_CALLS: &[(&str, u16)] = &[
     (r#"post cluster/join {"token": "heddle", "manager": "127.0.0.68"}"#, 400),
     (r#"post cluster/appoint {"host": "x", "role": "worker"}"#, 409),
@@ -140,7 +140,8 @@ async fn validated_call(
 ) -> u16 {
     let mut words = line.splitn(3, ' ');
     let [method, target, body] = [(); 3].map(|()| words.next().unwrap_or_default());
-    // Replace the object's name, which is in the first pair of braces, with `{name}` to get the OpenAPI path.
+    // Replace the object's name, which is in the first pair of braces, with `{name}` to get the
+    // OpenAPI path.
     let path = &match target.split_once('{').zip(target.split_once('}')) {
         Some(((before, _), (_, after))) => format!("/v1/{before}{{name}}{after}"),
         None => format!("/v1/{}", target.split('?').next().unwrap()),

@@ -15,8 +15,8 @@ use switch::plane::{Port, XskStats, sum};
 use super::descriptions;
 use super::table::{Align, Table};
 
-/// A port or tunnel counter: its metric name without the `port_` or `peer_` prefix, its name in `show counters`, and a getter that returns
-/// `None` if the port lacks this counter.
+/// A port or tunnel counter: its metric name without the `port_` or `peer_` prefix, its name in
+/// `show counters`, and a getter that returns `None` if the port lacks this counter.
 pub(crate) type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
 
 pub(crate) const PORT_COUNTERS: [PortCounter; 17] = [

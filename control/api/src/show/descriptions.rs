@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Descriptions by counter name, without the port prefix. Drop reasons are described in `dataplane::drops` and `pipelines::drops`.
+/// Descriptions by counter name, without the port prefix. Drop reasons are described in
+/// `dataplane::drops` and `pipelines::drops`.
 const DESCRIPTIONS: [(&str, &str); 28] = [
     ("rx_packets", "Frames received. A GSO packet counts as one."),
     ("rx_bytes", "Bytes received, including the Ethernet header, excluding FCS."),

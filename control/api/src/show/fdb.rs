@@ -98,7 +98,8 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     )
 }
 
-/// The learned MAC entries, except stale ones that were learned on a removed port whose ID has since been reused.
+/// The learned MAC entries, except stale ones that were learned on a removed port whose ID has
+/// since been reused.
 fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let networks = switch.inventory.model().segments();
     let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();

@@ -1,4 +1,5 @@
-//! Fits text and tables into the width of a terminal. No word is split or cut, so very long names can exceed it.
+//! Fits text and tables into the width of a terminal. No word is split or cut, so very long names
+//! can exceed it.
 
 use dataplane::columns::{Column, GAP};
 use textwrap::{Options, WordSplitter};

@@ -46,8 +46,8 @@ fn port_cell(name: &str) -> &str {
     if is_internal(name) { "@host" } else { name }
 }
 
-/// Declares the topics of `heddle show`: for each, the enum variant, the module that holds its `View` and gives it its name, and its
-/// terminal formatter.
+/// Declares the topics of `heddle show`: for each, the enum variant, the module that holds its
+/// `View` and gives it its name, and its terminal formatter.
 macro_rules! topics {
     ($($(#[$doc:meta])+ $topic:ident($module:ident::$view:ident) => $format:expr,)+) => {
         /// A topic of `heddle show`.

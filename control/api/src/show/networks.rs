@@ -135,7 +135,8 @@ impl View {
 }
 
 impl Network {
-    /// Formats the parent device and its VLANs: `eth1`, `eth1 vlan 10`, or `eth1 vlans 10 20 native 1`.
+    /// Formats the parent device and its VLANs: `eth1`, `eth1 vlan 10`, or
+    /// `eth1 vlans 10 20 native 1`.
     fn parent_cell(&self) -> Option<String> {
         let mut text = self.parent.clone()?;
         let is_trunk = self.vlans.iter().any(|vlan| vlan.tagged);

@@ -106,7 +106,8 @@ impl Peer {
     }
 }
 
-/// If load balancing avoids a peer because its tunnels are blocked, returns a message that names their protocols.
+/// If load balancing avoids a peer because its tunnels are blocked, returns a message that names
+/// their protocols.
 fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     let tunnels = match avoidance {
         Avoidance::Tunnels { vxlan: true, esp: true } => "VXLAN or ESP",
@@ -117,7 +118,8 @@ fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     Some(format!("no answer over {tunnels}: backends avoided"))
 }
 
-/// Builds a peer's row with path state and tunnel counters. The `networks` and `endpoints` fields are left empty.
+/// Builds a peer's row with path state and tunnel counters. The `networks` and `endpoints` fields
+/// are left empty.
 pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let route = switch.peer_paths().next_hops(peer.id);

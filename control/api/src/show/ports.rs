@@ -40,7 +40,8 @@ pub struct Port {
     pub addresses: Vec<String>,
     /// Whether the port forwards frames.
     pub state: State,
-    /// Why the port is waiting, or a problem with its device. For a guest, it is null only while that is attached and on this host.
+    /// Why the port is waiting, or a problem with its device. For a guest, it is null only while
+    /// that is attached and on this host.
     pub reason: Option<String>,
     /// Frames received. A GSO packet counts as one.
     pub rx_packets: u64,

@@ -15,7 +15,8 @@ use switch::{Health, Switch};
 use super::ports::origin;
 use super::table::{Table, or_dash};
 
-/// Maximum number of ports in a published range that are checked for a conflict with a local program.
+/// Maximum number of ports in a published range that are checked for a conflict with a local
+/// program.
 const MAX_CHECKED_PORTS: usize = 128;
 /// A placeholder listener, so that a service without ports still gets rows.
 const DUMMY_LISTENER: service::Listener =
@@ -57,7 +58,8 @@ pub struct Listener {
     pub taken_by: Option<String>,
     /// `tcp`, `udp` or `sctp`; `any` for a service without ports, whose backends have the port 0.
     pub protocol: String,
-    /// The configured backends and the removed ones that drain, except those of the other IP version.
+    /// The configured backends and the removed ones that drain, except those of the other IP
+    /// version.
     pub backends: Vec<Backend>,
 }
 
@@ -68,7 +70,8 @@ pub struct Backend {
     pub backend: String,
     /// The backend's address; null while it is unresolved.
     pub address: Option<SocketAddr>,
-    /// The relative weight; zero means no new connections. It is zero on a host that is unreachable.
+    /// The relative weight; zero means no new connections. It is zero on a host that is
+    /// unreachable.
     pub weight: u16,
     /// `active`, `draining`, `drained`, `down`, or `missing` if no endpoint has its name.
     pub state: String,
@@ -107,13 +110,15 @@ impl View {
         }));
     }
 
-    /// Counts connections per backend. Each item is ((segment, protocol), service address, backend address). A connection to a published
-    /// port at a host address without its own row is counted in the first row for that port and backend.
+    /// Counts connections per backend. Each item is ((segment, protocol), service address, backend
+    /// address). A connection to a published port at a host address without its own row is counted
+    /// in the first row for that port and backend.
     fn count_sockets(
         &mut self,
         connections: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
-        // Key by the difference between backend port and service port, which is the same for all ports of a range.
+        // Key by the difference between backend port and service port, which is the same for all
+        // ports of a range.
         let key_of = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
             (conntrack_key, backend.ip(), backend.port().wrapping_sub(service.port()))
         };
@@ -171,7 +176,8 @@ impl View {
 }
 
 impl Listener {
-    /// Formats `first`, an address of this listener or of a backend, as `IP:PORT`, or as `IP:FIRST-LAST` for a port range.
+    /// Formats `first`, an address of this listener or of a backend, as `IP:PORT`, or as
+    /// `IP:FIRST-LAST` for a port range.
     pub fn with_range(&self, first: SocketAddr) -> String {
         match self.port_count {
             Some(_) => format!("{first}-{}", self.last_port(first)),
@@ -251,7 +257,8 @@ fn listener_rows(switch: &Switch, service: &Service) -> Vec<Listener> {
         let Some(published) = port.published else { continue };
         let bind_address = published.address.as_ref().map(std::slice::from_ref);
         for &ip in bind_address.unwrap_or(&host_addresses) {
-            // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
+            // If the network lacks this address's IP version, the userland proxy relays to backends
+            // of the other version.
             let is_v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
             let address = published.port.map(|port| SocketAddr::new(ip, port));
             rows.push(to_row(port, is_v4, address, Some(published)));

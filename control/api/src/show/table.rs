@@ -17,8 +17,8 @@ pub enum Align {
     Count,
 }
 
-/// A text table. It is printed without details, empty columns and internal rows, and wrapped to fit a terminal. The alternate form
-/// (`{:#}`) has everything, with one line per row.
+/// A text table. It is printed without details, empty columns and internal rows, and wrapped to fit
+/// a terminal. The alternate form (`{:#}`) has everything, with one line per row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     columns: Vec<(&'static str, Align)>,
@@ -30,7 +30,8 @@ pub struct Table {
     footer: String,
 }
 
-/// Builds a table column by column. Each method takes a heading and a function that computes an item's cell.
+/// Builds a table column by column. Each method takes a heading and a function that computes an
+/// item's cell.
 pub(super) struct TableBuilder<T> {
     items: Vec<T>,
     table: Table,
@@ -135,7 +136,8 @@ impl Table {
         }
     }
 
-    /// Returns a copy with a per-second rate after each counter column. `before` is the age and the contents of an earlier sample.
+    /// Returns a copy with a per-second rate after each counter column. `before` is the age and the
+    /// contents of an earlier sample.
     pub fn with_rates(&self, before: Option<(Duration, &Self)>) -> Self {
         let is_counter = |column: &(&str, Align)| column.1 == Align::Count;
         // The columns before the first counter identify a row.

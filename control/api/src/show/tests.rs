@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use super::Topic;
 use super::workers::ratio;
 
-/// Builds one JSON row per element of `changes`: a copy of `base` in which that element's keys are overridden.
+/// Builds one JSON row per element of `changes`: a copy of `base` in which that element's keys are
+/// overridden.
 fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
     let make_row = |change: Value| {
         let mut row = base.as_object().unwrap().clone();

@@ -1,6 +1,7 @@
 //! Sends the changes of the descriptor store to the service manager (`FDSTORE=1` in sd_notify(3)).
 //!
-//! A thread sends them, because a send blocks while systemd is busy, and a sandboxed thread cannot open the socket.
+//! A thread sends them, because a send blocks while systemd is busy, and a sandboxed thread cannot
+//! open the socket.
 
 use std::env;
 use std::io::{self, IoSlice};
@@ -17,7 +18,8 @@ use rustix::net::{
 
 use crate::service_thread::ServiceThread;
 
-/// How long a busy service manager may take to accept a message, for example while it reloads its units.
+/// How long a busy service manager may take to accept a message, for example while it reloads its
+/// units.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -26,8 +28,8 @@ pub(super) enum Request {
     Remove(String),
 }
 
-/// Starts the thread, if the service has a descriptor store. systemd reports that in `FDSTORE` from version 254 on, and heddle's unit sets
-/// the variable for earlier ones.
+/// Starts the thread, if the service has a descriptor store. systemd reports that in `FDSTORE` from
+/// version 254 on, and heddle's unit sets the variable for earlier ones.
 pub(super) fn connect() -> io::Result<Option<ServiceThread<Request>>> {
     let capacity = env::var("FDSTORE").ok().and_then(|text| text.parse::<u32>().ok());
     let (Some(1..), Some(path)) = (capacity, env::var_os("NOTIFY_SOCKET")) else { return Ok(None) };
@@ -40,7 +42,8 @@ pub(super) fn connect() -> io::Result<Option<ServiceThread<Request>>> {
     let thread = ServiceThread::start("store", move |mut requests| {
         let mut is_failing = false;
         while let Some(request) = requests.blocking_recv() {
-            // Wait only once for a service manager that is stuck, so that it does not hold up this process's exit.
+            // Wait only once for a service manager that is stuck, so that it does not hold up this
+            // process's exit.
             let flags = if is_failing { SendFlags::DONTWAIT } else { SendFlags::empty() };
             let result = send(&socket, &address, &request, flags);
             if let (Err(error), false) = (&result, is_failing) {

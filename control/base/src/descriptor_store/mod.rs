@@ -1,13 +1,17 @@
-//! Descriptors that outlive the process, so that packets and queries wait in the kernel until the next one reads them.
+//! Descriptors that outlive the process, so that packets and queries wait in the kernel until the
+//! next one reads them.
 //!
-//! The store holds a duplicate of each. A hot restart passes them to the new process, and systemd keeps a copy across crashes and
-//! restarts. A start *claims* what it can use, and removes the rest. Dropping the store removes nothing from systemd.
+//! The store holds a duplicate of each. A hot restart passes them to the new process, and systemd
+//! keeps a copy across crashes and restarts. A start *claims* what it can use, and removes the
+//! rest. Dropping the store removes nothing from systemd.
 //!
-//! Descriptors are stored in groups, such as the queues of one device. Each is named `+`, its kind's letter, its group's hash, `.` and
-//! its position. A group is sent from its last descriptor to its first, so a crash or a full store leaves a group without position 0,
-//! which the next start discards.
+//! Descriptors are stored in groups, such as the queues of one device. Each is named `+`, its
+//! kind's letter, its group's hash, `.` and its position. A group is sent from its last descriptor
+//! to its first, so a crash or a full store leaves a group without position 0, which the next start
+//! discards.
 //!
-//! systemd passes all names in one environment variable, which the kernel limits to 128 KiB. That is enough for 5,000 of them.
+//! systemd passes all names in one environment variable, which the kernel limits to 128 KiB. That
+//! is enough for 5,000 of them.
 
 mod manager;
 
@@ -53,7 +57,8 @@ impl Kind {
 pub struct Key(String);
 
 impl Key {
-    /// `description` must contain everything that decides whether another process can use the descriptors, and change with their layout.
+    /// `description` must contain everything that decides whether another process can use the
+    /// descriptors, and change with their layout.
     pub fn new(kind: Kind, description: &str) -> Self {
         Self(format!("{}{:016x}", kind.prefix(), fnv1a(description.bytes())))
     }
@@ -67,7 +72,8 @@ impl Key {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StoreHandoff(BTreeMap<Key, Vec<FdIndex>>);
 
-/// A handle on the store; a clone is the same store. The default one is empty, and ends with the process.
+/// A handle on the store; a clone is the same store. The default one is empty, and ends with the
+/// process.
 #[derive(Debug, Clone, Default)]
 pub struct DescriptorStore(Arc<Mutex<State>>);
 
@@ -75,7 +81,8 @@ pub struct DescriptorStore(Arc<Mutex<State>>);
 struct State {
     groups: BTreeMap<Key, Group>,
     manager: Option<ServiceThread<Request>>,
-    /// The requests of a hot restart's new process, until the service manager takes it for the main process.
+    /// The requests of a hot restart's new process, until the service manager takes it for the main
+    /// process.
     backlog: Option<Vec<Request>>,
     last_removal: Option<Instant>,
     is_closed: bool,
@@ -98,7 +105,8 @@ impl DescriptorStore {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Opens the store with the contents of the old process's. systemd learns of changes only at [`finish_takeover`](Self::finish_takeover).
+    /// Opens the store with the contents of the old process's. systemd learns of changes only at
+    /// [`finish_takeover`](Self::finish_takeover).
     pub fn take_over(handoff: StoreHandoff, files: &mut FdList) -> Self {
         let take_group = |(key, indices): (Key, Vec<FdIndex>)| {
             let descriptors = indices.into_iter().map(|index| files.take(index));
@@ -108,7 +116,8 @@ impl DescriptorStore {
         Self(Arc::new(Mutex::new(State { groups, backlog: Some(Vec::new()), ..State::connect() })))
     }
 
-    /// Sends systemd the changes since [`take_over`](Self::take_over). Call it after the old process has exited.
+    /// Sends systemd the changes since [`take_over`](Self::take_over). Call it after the old
+    /// process has exited.
     pub fn finish_takeover(&self) {
         let mut state = self.state();
         state.backlog.take().into_iter().flatten().for_each(|request| state.send(request));
@@ -129,7 +138,8 @@ impl DescriptorStore {
         self.state().manager.is_some()
     }
 
-    /// Returns duplicates of a group that an earlier process has stored, and keeps it in the store. A group is claimed only once.
+    /// Returns duplicates of a group that an earlier process has stored, and keeps it in the store.
+    /// A group is claimed only once.
     pub fn claim(&self, key: &Key) -> Option<Vec<OwnedFd>> {
         let mut state = self.state();
         let group = state.groups.get_mut(key).filter(|group| !group.is_claimed)?;
@@ -138,7 +148,8 @@ impl DescriptorStore {
         Some(copies)
     }
 
-    /// Stores duplicates of a group, in place of one with the same key. Fails if the process is out of descriptors.
+    /// Stores duplicates of a group, in place of one with the same key. Fails if the process is out
+    /// of descriptors.
     pub fn insert(&self, key: &Key, descriptors: &[impl AsFd]) -> io::Result<()> {
         let mut state = self.state();
         state.remove(key);
@@ -225,7 +236,8 @@ fn duplicate(descriptors: &[impl AsFd]) -> io::Result<Vec<OwnedFd>> {
     descriptors.iter().map(|descriptor| descriptor.as_fd().try_clone_to_owned()).collect()
 }
 
-/// Sorts named descriptors into groups. Also returns the names of those whose group has a missing or a repeated position.
+/// Sorts named descriptors into groups. Also returns the names of those whose group has a missing
+/// or a repeated position.
 fn group_by_name(named: Vec<(String, OwnedFd)>) -> (BTreeMap<Key, Group>, Vec<String>) {
     let mut members_by_key: BTreeMap<Key, Vec<(String, OwnedFd)>> = BTreeMap::new();
     for (name, descriptor) in named {

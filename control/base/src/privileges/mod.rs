@@ -115,8 +115,8 @@ fn disable_core_dumps() -> io::Result<()> {
 /// Locks all current and future pages into memory when they are first touched.
 fn lock_memory() -> io::Result<()> {
     let memlock_limit = getrlimit(Resource::Memlock);
-    // With a finite `RLIMIT_MEMLOCK`, locking future pages could make later allocations fail. With a limit of zero, `mlockall` fails at
-    // once unless the process may exceed the limit.
+    // With a finite `RLIMIT_MEMLOCK`, locking future pages could make later allocations fail. With
+    // a limit of zero, `mlockall` fails at once unless the process may exceed the limit.
     let is_limited = memlock_limit.current.is_some();
     if is_limited {
         setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: memlock_limit.maximum })?;
@@ -132,11 +132,12 @@ fn lock_memory() -> io::Result<()> {
 fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
     let old_caps = capabilities(None)?;
     for (_, capability) in allowed.complement().iter_names() {
-        // Querying a capability that an older kernel does not have fails, and that capability is skipped.
+        // Querying a capability that an older kernel does not have fails, and that capability is
+        // skipped.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
-                // Without `CAP_SETPCAP` the bounding set cannot be changed. That is harmless, because the thread cannot regain
-                // capabilities.
+                // Without `CAP_SETPCAP` the bounding set cannot be changed. That is harmless,
+                // because the thread cannot regain capabilities.
                 Err(Errno::PERM) if !old_caps.effective.contains(CapabilitySet::SETPCAP) => {}
                 result => result?,
             }

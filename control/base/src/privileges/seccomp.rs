@@ -98,7 +98,8 @@ const SOCKET_SYSCALLS: &[c_long] = &[
     libc::SYS_ioctl,
 ];
 
-/// The system calls for changing files and starting threads. DNS lookups need them too: the system resolver runs on other threads.
+/// The system calls for changing files and starting threads. DNS lookups need them too: the system
+/// resolver runs on other threads.
 const FILE_AND_THREAD_SYSCALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
@@ -144,8 +145,8 @@ const FILE_AND_THREAD_SYSCALLS: &[c_long] = &[
     libc::SYS_chmod,
 ];
 
-/// glibc's rename(3) calls renameat(2) on aarch64, where the `libc` crate has no constant for it. The number is from
-/// the kernel's `include/uapi/asm-generic/unistd.h`.
+/// glibc's rename(3) calls renameat(2) on aarch64, where the `libc` crate has no constant for it.
+/// The number is from the kernel's `include/uapi/asm-generic/unistd.h`.
 #[cfg(target_arch = "aarch64")]
 const SYS_RENAMEAT: c_long = 38;
 #[cfg(not(target_arch = "aarch64"))]
@@ -160,8 +161,9 @@ const PRCTL_OPERATIONS: &[i32] = &[
     libc::PR_SET_NO_NEW_PRIVS,
 ];
 
-/// The system calls that open or look up a path. In profiles without file access they fail with `EACCES` instead of killing the
-/// process, because libraries try them, as for a backtrace, and tolerate failure.
+/// The system calls that open or look up a path. In profiles without file access they fail with
+/// `EACCES` instead of killing the process, because libraries try them, as for a backtrace, and
+/// tolerate failure.
 const PATH_SYSCALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_newfstatat,

@@ -121,7 +121,8 @@ fn lookup_id(text: &str, name: &str) -> Option<u32> {
     find_entry(text, 0, name)?.get(2)?.parse().ok()
 }
 
-/// Finds the line of a passwd(5) or group(5) file whose column `field` (from zero) equals `value`, and returns its columns.
+/// Finds the line of a passwd(5) or group(5) file whose column `field` (from zero) equals `value`,
+/// and returns its columns.
 fn find_entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
     let mut entries = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
     entries.find(|fields| fields.get(field) == Some(&value))

@@ -53,8 +53,8 @@ const SOCKET_MODE: u32 = 0o660;
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Socket {
-    /// Listens on `path`, creating its directory if necessary and replacing a stale socket. The users and groups in `clients` get access in
-    /// addition to the owner.
+    /// Listens on `path`, creating its directory if necessary and replacing a stale socket. The
+    /// users and groups in `clients` get access in addition to the owner.
     pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
@@ -75,8 +75,8 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Uses the socket that systemd has passed for `path`, if any, and otherwise binds `path`. The file of a socket from systemd is not
-    /// removed on drop.
+    /// Uses the socket that systemd has passed for `path`, if any, and otherwise binds `path`. The
+    /// file of a socket from systemd is not removed on drop.
     pub fn open(path: &Path) -> Result<Self, SocketError> {
         match socket_activation::listener(path) {
             Some(listener) => Self::taken_over(Path::new(""), listener),
@@ -111,7 +111,8 @@ impl Socket {
         self.listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
     }
 
-    /// Closes the socket but keeps its file, because the new process of a hot restart now listens on it.
+    /// Closes the socket but keeps its file, because the new process of a hot restart now listens
+    /// on it.
     pub fn leave(mut self) {
         // `Drop` removes the file at `self.path`, so an empty path keeps the socket file in place.
         self.path = PathBuf::new();
@@ -160,7 +161,8 @@ fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             fs::remove_file(path).map_err(io_error("remove", path))
         }
-        // The socket counts as in use, because only a refused connection proves that no process is listening.
+        // The socket counts as in use, because only a refused connection proves that no process is
+        // listening.
         _ => Err(SocketError::InUse(path.to_owned())),
     }
 }

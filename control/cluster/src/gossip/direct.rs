@@ -1,17 +1,18 @@
-//! Checks of the direct path to a host. SWIM counts a host as alive if any other host reaches it, but
-//! overlay traffic is not relayed.
+//! Checks of the direct path to a host. SWIM counts a host as alive if any other host reaches it,
+//! but overlay traffic is not relayed.
 //!
-//! Both hosts start a check when a probe between them has to be repeated indirectly, and send ordinary
-//! probes until one is acknowledged. A check therefore costs nothing while all paths work, and needs
-//! nothing of the other host.
+//! Both hosts start a check when a probe between them has to be repeated indirectly, and send
+//! ordinary probes until one is acknowledged. A check therefore costs nothing while all paths work,
+//! and needs nothing of the other host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::HostId;
 
-/// The minimum intervals between direct probes: before a path is declared broken, and after. They are minimums because path checks have no
-/// timer of their own, and run whenever the failure detector does, at least once per SWIM probe.
+/// The minimum intervals between direct probes: before a path is declared broken, and after. They
+/// are minimums because path checks have no timer of their own, and run whenever the failure
+/// detector does, at least once per SWIM probe.
 const PATH_PROBE_INTERVAL: Duration = Duration::from_millis(150);
 const BROKEN_PATH_INTERVAL: Duration = Duration::from_secs(1);
 /// A direct path is declared broken after this many consecutive unanswered probes.
@@ -55,7 +56,8 @@ impl PathChecks {
 }
 
 impl PathCheck {
-    /// Whether too many probes went unanswered. The latest probe is not counted, because its reply may still arrive.
+    /// Whether too many probes went unanswered. The latest probe is not counted, because its reply
+    /// may still arrive.
     fn has_failed(&self) -> bool {
         self.probes_sent > MAX_MISSED_PROBES
     }

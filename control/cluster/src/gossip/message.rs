@@ -1,4 +1,5 @@
-//! The wire format of SWIM messages: a [`MessageHeader`], optionally followed by updates about other hosts.
+//! The wire format of SWIM messages: a [`MessageHeader`], optionally followed by updates about
+//! other hosts.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -16,7 +17,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::HostId;
 
-/// A host's identity in gossip: its ID and its boot epoch (restart counter), by which messages from before a restart are recognized.
+/// A host's identity in gossip: its ID and its boot epoch (restart counter), by which messages from
+/// before a restart are recognized.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -39,7 +41,8 @@ impl GossipId {
 impl Identity for GossipId {
     type Addr = HostId;
 
-    /// Returns this host's new identity after it was declared dead: the same host ID with the next boot epoch.
+    /// Returns this host's new identity after it was declared dead: the same host ID with the next
+    /// boot epoch.
     fn renew(&self) -> Option<Self> {
         let boot_epoch = self.boot_epoch.get().checked_add(1)?;
         Some(Self::new(self.host(), boot_epoch))
@@ -58,12 +61,14 @@ impl Identity for GossipId {
 #[repr(C)]
 pub(super) struct MessageHeader {
     pub(super) from: GossipId,
-    /// The sender's message counter for replay protection. It starts at one and is shared by all receivers.
+    /// The sender's message counter for replay protection. It starts at one and is shared by all
+    /// receivers.
     pub(super) sequence: U64,
     /// The sender's incarnation number, which rises with each refutation.
     pub(super) incarnation: U16,
     pub(super) to: GossipId,
-    /// The SWIM state that the sender has recorded for the receiver, so that the receiver can refute a suspicion.
+    /// The SWIM state that the sender has recorded for the receiver, so that the receiver can
+    /// refute a suspicion.
     pub(super) state: MemberState,
     kind: u8,
     probe: u8,
@@ -122,8 +127,9 @@ impl MemberState {
         Self { state, incarnation: incarnation.into() }
     }
 
-    /// Whether the host that this state describes must refute it, given the host's current `incarnation`. Always true for a dead state,
-    /// which the host answers by rejoining with a higher boot epoch.
+    /// Whether the host that this state describes must refute it, given the host's current
+    /// `incarnation`. Always true for a dead state, which the host answers by rejoining with a
+    /// higher boot epoch.
     pub(super) fn needs_refutation(self, incarnation: u16) -> bool {
         self.state == STATE_DOWN || self.incarnation.get() >= incarnation
     }
@@ -144,7 +150,8 @@ impl MessageHeader {
         self.kind == ACK
     }
 
-    /// A hello message, which only announces the sender's identity. The sequence number is set when it is sent.
+    /// A hello message, which only announces the sender's identity. The sequence number is set when
+    /// it is sent.
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let state = MemberState::new(State::Alive, 0);
         let sequence = U64::ZERO;
@@ -210,7 +217,8 @@ impl Codec<GossipId> for GossipCodec {
             Message::IndirectAck { target, probe_number } => (INDIRECT_ACK, probe_number, target),
             Message::ForwardedAck { origin, probe_number } => (FORWARDED_ACK, probe_number, origin),
             Message::Gossip => (GOSSIP, 0, dst),
-            // `foca`'s other message types manage membership. Here the Raft managers do that, so those types are sent as hello messages.
+            // `foca`'s other message types manage membership. Here the Raft managers do that, so
+            // those types are sent as hello messages.
             _ => (HELLO, 0, dst),
         };
         let hello = MessageHeader::hello(src, src_incarnation, dst);

@@ -6,18 +6,19 @@
 //! [time](Detector::handle_timeout), and collects [messages](Detector::take_outgoing) and
 //! [changes](Detector::take_changes).
 //!
-//! Every [`PROBE_INTERVAL`], a host probes another, and does so indirectly if there is no prompt reply. A
-//! host that replies to no probe is announced as suspect, and declared dead unless it refutes that
-//! within [`SUSPICION_TIMEOUT`], which allows for CPU starvation. Two additions follow Lifeguard (Dadgar,
-//! Phillips, Currey 2017):
+//! Every [`PROBE_INTERVAL`], a host probes another, and does so indirectly if there is no prompt
+//! reply. A host that replies to no probe is announced as suspect, and declared dead unless it
+//! refutes that within [`SUSPICION_TIMEOUT`], which allows for CPU starvation. Two additions follow
+//! Lifeguard (Dadgar, Phillips, Currey 2017):
 //!
 //! - A host discounts time during which it was not running itself.
 //! - Every message carries the sender's view of the receiver, which can refute it at once.
 //!
-//! A host that answers only indirect probes stays suspect here, and alive for the others: see [`direct`].
+//! A host that answers only indirect probes stays suspect here, and alive for the others: see
+//! [`direct`].
 //!
-//! The timing assumes round trips below 100 ms. Above [`PROBE_INTERVAL`], no host is declared dead because
-//! of the delay, but hosts are suspected intermittently and traffic increases.
+//! The timing assumes round trips below 100 ms. Above [`PROBE_INTERVAL`], no host is declared dead
+//! because of the delay, but hosts are suspected intermittently and traffic increases.
 //!
 //! Replayed messages are ignored: each names the boot epochs of sender and receiver and has a
 //! sequence number. Dead hosts are never forgotten.
@@ -46,21 +47,26 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The probe interval of a host on which [slow probing](Detector::set_slow_probing) is enabled.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// With at least this many peers, all alive, a host delays its probe by up to [`MAX_PROBE_DEFERRAL`], to send it when an incoming probe
-/// wakes the thread anyway. This halves the wake-ups, and delays failure detection by 0.15 s on average.
+/// With at least this many peers, all alive, a host delays its probe by up to
+/// [`MAX_PROBE_DEFERRAL`], to send it when an incoming probe wakes the thread anyway. This halves
+/// the wake-ups, and delays failure detection by 0.15 s on average.
 const MIN_PEERS_TO_DEFER_PROBES: usize = 16;
 const MAX_PROBE_DEFERRAL: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
-/// The SWIM fanout: how many hosts are asked for an indirect probe, and how many receive each round of gossip.
+/// The SWIM fanout: how many hosts are asked for an indirect probe, and how many receive each round
+/// of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
-/// How long a host stays suspect before it is declared dead. A host that stalls for two seconds can still refute the suspicion.
+/// How long a host stays suspect before it is declared dead. A host that stalls for two seconds can
+/// still refute the suspicion.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2_800);
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often each host forwards an update: enough to reach all of 1,000 hosts.
 const MAX_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(20).expect("it is not zero");
-/// The maximum size of a gossip message. With encryption it stays below 1,200 bytes, which fits the MTU of any path.
+/// The maximum size of a gossip message. With encryption it stays below 1,200 bytes, which fits the
+/// MTU of any path.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_160;
-/// The interval between rounds of hello messages to unresponsive hosts. Each round covers a fraction of these hosts.
+/// The interval between rounds of hello messages to unresponsive hosts. Each round covers a
+/// fraction of these hosts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_ROUNDS_PER_CYCLE: usize = 10;
 /// If a timer fires more than this late, this host is considered to have stalled.
@@ -110,15 +116,18 @@ pub(crate) struct Detector {
     runtime: SwimRuntime,
     hosts: BTreeMap<HostId, Host>,
     changes: Vec<LivenessChange>,
-    /// The total time for which this process was not running, for example because of CPU starvation or a suspend.
+    /// The total time for which this process was not running, for example because of CPU starvation
+    /// or a suspend.
     stall_time: Duration,
     next_hello_at: Duration,
-    /// The last recipient in the previous round of hello messages. The next round continues after it.
+    /// The last recipient in the previous round of hello messages. The next round continues after
+    /// it.
     last_hello_to: HostId,
     sequence: u64,
     /// The host that has acknowledged this host's latest probe, if any.
     acked_by: Option<GossipId>,
-    /// Whether all hosts are alive and no update is waiting to be gossiped, so that no hello messages are needed.
+    /// Whether all hosts are alive and no update is waiting to be gossiped, so that no hello
+    /// messages are needed.
     is_stable: bool,
     may_probe_slowly: bool,
 }
@@ -128,15 +137,18 @@ struct Host {
     /// The host's ID with its latest known boot epoch, which is zero until one is known.
     id: GossipId,
     liveness: Liveness,
-    /// The SWIM state that this host has recorded for the peer. Every message to the peer carries it, so that the peer can refute it.
+    /// The SWIM state that this host has recorded for the peer. Every message to the peer carries
+    /// it, so that the peer can refute it.
     state: MemberState,
     /// The boot epoch in the host's last message, and the anti-replay window for that epoch.
     replay_window: (u64, Window),
-    /// Whether the peer has already been sent a hello reply in the current round. At most one is sent per round.
+    /// Whether the peer has already been sent a hello reply in the current round. At most one is
+    /// sent per round.
     is_hello_answered: bool,
 }
 
-/// Collects the outgoing messages and timers of the SWIM library `foca`. Its clock stops while this process is not running.
+/// Collects the outgoing messages and timers of the SWIM library `foca`. Its clock stops while this
+/// process is not running.
 #[derive(Debug, Default)]
 struct SwimRuntime {
     now: Duration,
@@ -174,7 +186,8 @@ impl Runtime<GossipId> for SwimRuntime {
 }
 
 impl Detector {
-    /// Creates a failure detector without members. If `boot_epoch` is not higher than at the previous start, peers make the host raise it.
+    /// Creates a failure detector without members. If `boot_epoch` is not higher than at the
+    /// previous start, peers make the host raise it.
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         // Boot epoch zero is reserved to mean "unknown".
         let id = GossipId::new(host, boot_epoch.max(1));
@@ -197,7 +210,8 @@ impl Detector {
         self.advance_clock(now);
         let removed = self.hosts.extract_if(.., |host, _| !hosts.contains(host));
         let removed: Vec<_> = removed.map(|(_, host)| Member::down(host.id)).collect();
-        // Removed hosts are no longer probed. That is not gossiped, because the managers announce removals.
+        // Removed hosts are no longer probed. That is not gossiped, because the managers announce
+        // removals.
         let _ = self.foca.apply_many(removed.into_iter(), false, &mut self.runtime);
         let local_host = self.foca.identity().host();
         for &host in hosts.iter().filter(|&&host| host != local_host) {
@@ -216,8 +230,8 @@ impl Detector {
         self.flush_changes();
     }
 
-    /// Allows this host to probe less often while all hosts are alive. Failure detection stays as fast, provided that many other hosts keep
-    /// the normal probe interval.
+    /// Allows this host to probe less often while all hosts are alive. Failure detection stays as
+    /// fast, provided that many other hosts keep the normal probe interval.
     pub(crate) fn set_slow_probing(&mut self, is_allowed: bool) {
         self.may_probe_slowly = is_allowed;
     }
@@ -243,7 +257,8 @@ impl Detector {
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
             let state = header.state.to_member(local_id).map_err(|_| Rejection::Malformed)?;
             let suspects_us = state.state() != State::Alive;
-            // A suspicion with an older incarnation number is already refuted, and needs no further gossip.
+            // A suspicion with an older incarnation number is already refuted, and needs no further
+            // gossip.
             let incarnation = self.runtime.incarnation;
             if header.state.needs_refutation(incarnation) {
                 self.refute(state);
@@ -265,7 +280,8 @@ impl Detector {
         Ok(())
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called next. Timers that would have no effect are ignored, to save wake-ups.
+    /// When [`handle_timeout`](Self::handle_timeout) must be called next. Timers that would have no
+    /// effect are ignored, to save wake-ups.
     pub(crate) fn next_deadline(&self) -> Duration {
         let is_idle =
             self.is_stable && self.acked_by.is_some() && self.runtime.path_checks.is_empty();
@@ -284,18 +300,21 @@ impl Detector {
             Some(deadline) => self.next_hello_at.min(deadline),
             None => self.next_hello_at,
         };
-        // The deadline is never in the past, so that a deliberately deferred timer is not mistaken for a process stall.
+        // The deadline is never in the past, so that a deliberately deferred timer is not mistaken
+        // for a process stall.
         self.stall_time + next_due.max(self.runtime.now)
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         self.advance_clock(now);
-        // Slow probing stops after an unanswered probe: this host may itself be partitioned, and must then probe all other hosts.
+        // Slow probing stops after an unanswered probe: this host may itself be partitioned, and
+        // must then probe all other hosts.
         self.runtime.probes_slowly =
             self.may_probe_slowly && self.is_stable && self.acked_by.is_some();
         while let Some(timer) = self.runtime.pop_expired_timer() {
             self.acked_by.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
-            // Errors are ignored: they only mean that the timer fired late, or belongs to a removed host.
+            // Errors are ignored: they only mean that the timer fired late, or belongs to a removed
+            // host.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
         }
         self.send_path_probes();
@@ -314,7 +333,8 @@ impl Detector {
     pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
         let mut messages = mem::take(&mut self.runtime.outgoing);
         messages.retain_mut(|(host, message)| {
-            // Messages to non-members are dropped. They arise when a peer requests an indirect probe of a host that is unknown here.
+            // Messages to non-members are dropped. They arise when a peer requests an indirect
+            // probe of a host that is unknown here.
             let Some(host) = self.hosts.get(host) else { return false };
             let Ok((header, _)) = MessageHeader::mut_from_prefix(message) else { return false };
             self.sequence += 1;
@@ -331,7 +351,8 @@ impl Detector {
         mem::take(&mut self.changes)
     }
 
-    /// Advances the detector's clock, except for time in which this process was stalled and so could not read probe replies.
+    /// Advances the detector's clock, except for time in which this process was stalled and so
+    /// could not read probe replies.
     fn advance_clock(&mut self, now: Duration) {
         self.stall_time += now.saturating_sub(self.next_deadline() + MAX_TIMER_LAG);
         self.runtime.now = now.saturating_sub(self.stall_time);
@@ -342,18 +363,21 @@ impl Detector {
         let incarnation = match state.state() {
             State::Alive => return,
             State::Suspect => state.incarnation().saturating_add(1),
-            // A host that was declared dead rejoins with the next boot epoch, where its incarnation number restarts at zero.
+            // A host that was declared dead rejoins with the next boot epoch, where its incarnation
+            // number restarts at zero.
             State::Down => 0,
         };
         let _ = self.foca.apply_many(iter::once(state), false, &mut self.runtime);
         self.runtime.incarnation = incarnation;
     }
 
-    /// Sends a hello message to a peer that has a wrong boot epoch for this host, suspects this host, or is itself considered dead. The
-    /// peer's message may have been a replay, which only a fresh exchange can reveal.
+    /// Sends a hello message to a peer that has a wrong boot epoch for this host, suspects this
+    /// host, or is itself considered dead. The peer's message may have been a replay, which only a
+    /// fresh exchange can reveal.
     fn reply_with_hello(&mut self, from: GossipId, to: GossipId) {
         self.is_stable = false;
-        // The sender remembers a higher boot epoch for this host, which happens if this host's clock was set back.
+        // The sender remembers a higher boot epoch for this host, which happens if this host's
+        // clock was set back.
         if to.win_addr_conflict(self.foca.identity())
             && let Some(new_id) = to.renew()
         {
@@ -384,7 +408,8 @@ impl Detector {
 
     /// Finishes the handling of a message or timer, and records the resulting changes of liveness.
     fn flush_changes(&mut self) {
-        // `foca` starts or stops probing after a membership change only inside `apply_many`, so it is called without updates.
+        // `foca` starts or stops probing after a membership change only inside `apply_many`, so it
+        // is called without updates.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.runtime);
         self.is_stable &= !self.runtime.has_changes && self.foca.updates_backlog() == 0;
         if mem::take(&mut self.runtime.has_changes) {
@@ -392,7 +417,8 @@ impl Detector {
         }
     }
 
-    /// Copies each host's liveness from `foca`. A host that has never answered stays suspect, because a firewall may block only gossip.
+    /// Copies each host's liveness from `foca`. A host that has never answered stays suspect,
+    /// because a firewall may block only gossip.
     fn update_liveness(&mut self) {
         let Self { foca, hosts, changes, runtime, .. } = self;
         for member in foca.iter_membership_state() {
@@ -414,12 +440,14 @@ impl Detector {
         }
     }
 
-    /// Sends hello messages to suspect hosts, and to a fraction of the hosts that are dead or have never answered. Each message carries the
-    /// receiver's recorded state, so that the receiver can refute it.
+    /// Sends hello messages to suspect hosts, and to a fraction of the hosts that are dead or have
+    /// never answered. Each message carries the receiver's recorded state, so that the receiver can
+    /// refute it.
     fn send_hellos(&mut self) {
         let local_id = *self.foca.identity();
         self.hosts.values_mut().for_each(|host| host.is_hello_answered = false);
-        // A suspect host gets a hello message only from the host that first suspected it, not from those that learned of it by gossip.
+        // A suspect host gets a hello message only from the host that first suspected it, not from
+        // those that learned of it by gossip.
         let suspects = self.runtime.timers.values().filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,
@@ -488,7 +516,8 @@ fn swim_config() -> Config {
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_MESSAGE_BYTES).expect("it is not zero"),
-        // Disabled, because `foca` would also notify hosts that have since rejoined. Every message carries the receiver's state anyway.
+        // Disabled, because `foca` would also notify hosts that have since rejoined. Every message
+        // carries the receiver's state anyway.
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,

@@ -42,7 +42,8 @@ struct SimulatedHost {
 
 enum Event {
     Arrival(HostId, Vec<u8>),
-    /// A host's failure detector timer fires. The event is ignored if the host's deadline has changed since it was scheduled.
+    /// A host's failure detector timer fires. The event is ignored if the host's deadline has
+    /// changed since it was scheduled.
     Wake(HostId),
 }
 
@@ -57,7 +58,8 @@ impl World {
             let start_time = Duration::from_micros(Random.gen_range(0..200_000));
             let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, start_time);
             detector.set_members(&ids, start_time);
-            // In a large cluster, the last three hosts stand in for the managers, which probe less often.
+            // In a large cluster, the last three hosts stand in for the managers, which probe less
+            // often.
             detector.set_slow_probing(host_count >= 19 && id.0 > host_count - 3);
             let peers = ids.iter().filter(|&&other| other != id);
             let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
@@ -169,7 +171,8 @@ impl World {
     }
 }
 
-/// Stops hosts in quick succession. For each stopped host, returns the time until all others declared it dead.
+/// Stops hosts in quick succession. For each stopped host, returns the time until all others
+/// declared it dead.
 fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) -> Vec<Duration> {
     let mut latencies = Vec::new();
     for run in seeds {
@@ -206,7 +209,8 @@ fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
     assert!(p99 < limit, "{label}: {p99:?}");
 }
 
-/// `HEDDLE_HOSTS` sets the size of the large cluster. A thousand hosts take minutes without optimisation.
+/// `HEDDLE_HOSTS` sets the size of the large cluster. A thousand hosts take minutes without
+/// optimisation.
 #[test]
 fn all_hosts_detect_a_dead_host_within_five_seconds() {
     let large_host_count = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
@@ -219,7 +223,8 @@ fn all_hosts_detect_a_dead_host_within_five_seconds() {
     }
 }
 
-/// A probe causes three wake-ups: two on the sender and one on the receiver. Large clusters save some by deferring probes.
+/// A probe causes three wake-ups: two on the sender and one on the receiver. Large clusters save
+/// some by deferring probes.
 #[test]
 fn idle_failure_detector_wakes_only_for_swim_probes() {
     for (hosts, is_slow, expected) in
@@ -265,7 +270,8 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
             world.isolated_hosts.clear();
             world.advance(6 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            // The message count is bounded: a refuted suspicion must not trigger a storm of further gossip.
+            // The message count is bounded: a refuted suspicion must not trigger a storm of further
+            // gossip.
             let sent_count = world.messages_sent;
             assert!(sent_count < hosts * 9 * 100, "{hosts} hosts: {sent_count} messages");
         }
@@ -339,7 +345,8 @@ fn restarted_host_is_seen_alive_within_a_second() {
         world.stall_host(HostId(1), Duration::MAX);
         world.advance(10 * SECOND);
         let restarted_at = world.now;
-        // If the host's clock was set back, it restarts with a lower boot epoch than its peers remember.
+        // If the host's clock was set back, it restarts with a lower boot epoch than its peers
+        // remember.
         let boot_epoch = run % 3 * FIRST_BOOT_EPOCH;
         world.restart_host(HostId(1), boot_epoch);
         world.advance(3 * SECOND);

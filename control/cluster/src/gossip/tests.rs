@@ -22,7 +22,8 @@ fn new_detector(local: HostId, boot_epoch: u64) -> Detector {
     detector
 }
 
-/// Runs two failure detectors against each other during `time`, and returns the messages that `local` received.
+/// Runs two failure detectors against each other during `time`, and returns the messages that
+/// `local` received.
 fn run_gossip(local: &mut Detector, peer: &mut Detector, time: Range<Duration>) -> Vec<Vec<u8>> {
     let mut received = Vec::new();
     let mut now = time.start;
@@ -58,7 +59,8 @@ fn replayed_messages_do_not_revive_a_dead_host() {
         assert!(now < 65 * SECOND);
     }
     local.take_changes();
-    // The captured messages are replayed to the original detector, and to one that has just restarted.
+    // The captured messages are replayed to the original detector, and to one that has just
+    // restarted.
     for mut detector in [local, new_detector(LOCAL, BOOT_EPOCH + 1)] {
         for message in captured_messages.iter().cycle().take(3 * captured_messages.len()) {
             now += Duration::from_millis(1);

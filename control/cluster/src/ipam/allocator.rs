@@ -31,11 +31,13 @@ const FIRST_VNI: u128 = 4096;
 const LAST_VNI: u128 = (1 << 24) - 1;
 /// The range from which published ports are chosen automatically.
 const DYNAMIC_PORTS: (u16, u16) = (30_000, 32_767);
-/// A leased address block covers 2^-5 of its subnet, but at most 2^[`MAX_BLOCK_BITS`] addresses and 1/16 of the free addresses.
+/// A leased address block covers 2^-5 of its subnet, but at most 2^[`MAX_BLOCK_BITS`] addresses and
+/// 1/16 of the free addresses.
 const BLOCK_FRACTION_BITS: u32 = 5;
 const MAX_BLOCK_BITS: u32 = 6;
 const FREE_SPACE_DIVISOR: u128 = 16;
-/// The pseudo host ID that is recorded as the owner of gateways, reserved addresses and the ports of cluster-wide services.
+/// The pseudo host ID that is recorded as the owner of gateways, reserved addresses and the ports
+/// of cluster-wide services.
 const RESERVED_OWNER: HostId = HostId(0);
 
 pub(crate) type AllocResult<T = Grant> = Result<T, AllocError>;
@@ -57,7 +59,8 @@ pub struct Allocations {
 pub struct Settings {
     /// The pools for networks that specify no subnet.
     pub pools: Vec<Pool>,
-    /// The quarantine of a released address, during which neighbour caches may still have its old owner.
+    /// The quarantine of a released address, during which neighbour caches may still have its old
+    /// owner.
     pub rest: Duration,
 }
 
@@ -78,7 +81,8 @@ struct Network {
     settings: String,
 }
 
-/// The addresses of a subnet. IPv4 addresses are stored as IPv4-mapped IPv6 addresses (RFC 4291, 2.5.5.2).
+/// The addresses of a subnet. IPv4 addresses are stored as IPv4-mapped IPv6 addresses (RFC 4291,
+/// 2.5.5.2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Subnet {
     prefix: IpNet,
@@ -124,7 +128,8 @@ impl Allocations {
         self.ports.held().map(|(_, publisher)| publisher.network.clone()).collect()
     }
 
-    /// Applies a host's allocation request. Automatically chosen subnets avoid the `underlay` addresses. An error changes nothing.
+    /// Applies a host's allocation request. Automatically chosen subnets avoid the `underlay`
+    /// addresses. An error changes nothing.
     pub fn apply(
         &mut self,
         host: HostId,
@@ -152,7 +157,8 @@ impl Allocations {
             AllocRequest::Claim { network, address } => {
                 let subnet = self.subnet_of(&network, address)?;
                 let number = to_number(address);
-                // If the address is in a quarantined block that this host released, the host gets the whole block back.
+                // If the address is in a quarantined block that this host released, the host gets
+                // the whole block back.
                 let block = subnet.blocks.resting(number, &host).unwrap_or((number, number));
                 match subnet.blocks.claim(block, host, now) {
                     Ok(()) => Ok(address_grant(network, block)),
@@ -197,7 +203,8 @@ impl Allocations {
         self.ports.release_all(|publisher| publisher.host == host, now);
     }
 
-    /// Leases an address block from the network's first subnet of the requested IP version that still has free addresses.
+    /// Leases an address block from the network's first subnet of the requested IP version that
+    /// still has free addresses.
     fn lease_block(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> AllocResult {
         let subnets = self.network_mut(&name)?.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
@@ -357,13 +364,15 @@ impl Network {
 }
 
 impl Pool {
-    /// Whether the pool is valid: it contains at least one subnet, and each subnet has room for a gateway and an endpoint.
+    /// Whether the pool is valid: it contains at least one subnet, and each subnet has room for a
+    /// gateway and an endpoint.
     pub fn is_good(&self) -> bool {
         let Self { base, length } = self;
         *length >= base.prefix_len() && *length < base.max_prefix_len()
     }
 
-    /// The pool's first subnet that overlaps none of the address ranges in `taken`, which must be sorted.
+    /// The pool's first subnet that overlaps none of the address ranges in `taken`, which must be
+    /// sorted.
     fn first_free_subnet(&self, taken: &[Range]) -> Option<IpNet> {
         let (mut first, last) = prefix_range(&self.base);
         let host_bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
@@ -382,7 +391,8 @@ impl Pool {
 }
 
 impl Subnet {
-    /// Creates a subnet and reserves its first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC 4291, 2.6.1).
+    /// Creates a subnet and reserves its first address and, in IPv4, its broadcast address (RFC
+    /// 1122, 3.2.1.3; RFC 4291, 2.6.1).
     fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr]) -> Self {
         let prefix = prefix.trunc();
         let (first, last) = prefix_range(&prefix);

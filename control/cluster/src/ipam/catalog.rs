@@ -1,6 +1,6 @@
 //! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
-//! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added the
-//! cluster's settings, and shortages of addresses.
+//! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added
+//! the cluster's settings, and shortages of addresses.
 //!
 //! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
 //! envelopes, under names that start with `/`. No network has such a name.
@@ -11,7 +11,8 @@
 //! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME` |
 //!
 //! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
-//! with their view. A change has its own [permissions](crate::state::permissions), not those of its envelope.
+//! with their view. A change has its own [permissions](crate::state::permissions), not those of its
+//! envelope.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,7 +37,8 @@ pub const SHORTAGE_VERSION: u32 = 3;
 )]
 #[non_exhaustive]
 pub struct ClusterSettings {
-    /// Whether only managers may create, change and remove networks, services and ports that all hosts publish.
+    /// Whether only managers may create, change and remove networks, services and ports that all
+    /// hosts publish.
     pub managers_only: bool,
 }
 
@@ -48,13 +50,15 @@ pub struct ServiceDefinition {
     pub name: String,
     /// The name of the service's network.
     pub network: String,
-    /// The service's version for optimistic concurrency. The managers set it higher than that of every earlier catalog change.
+    /// The service's version for optimistic concurrency. The managers set it higher than that of
+    /// every earlier catalog change.
     pub revision: u64,
     /// The IP protocol and port number of each port that the service publishes on all hosts.
     pub ports: Vec<(u8, u16)>,
     /// The Docker swarm service that this service is derived from, if any.
     pub swarm: Option<SwarmObject>,
-    /// The service's configuration, as JSON with the keys of `[[service]]`. The state machine does not parse it, so all versions store the same.
+    /// The service's configuration, as JSON with the keys of `[[service]]`. The state machine does
+    /// not parse it, so all versions store the same.
     pub body: String,
 }
 
@@ -77,7 +81,8 @@ pub enum CatalogChange {
     PutService {
         /// The new definition.
         service: ServiceDefinition,
-        /// The revision that the existing service must have; `None` if the service must not exist yet.
+        /// The revision that the existing service must have; `None` if the service must not exist
+        /// yet.
         expected: Option<u64>,
     },
     /// Removes a service.
@@ -230,17 +235,20 @@ impl CatalogChange {
 }
 
 impl CatalogEntry {
-    /// Whether `definition` is an encoded catalog entry instead of a real network. The `networks` of a cluster view hold both.
+    /// Whether `definition` is an encoded catalog entry instead of a real network. The `networks`
+    /// of a cluster view hold both.
     pub fn is_in(definition: &NetworkDefinition) -> bool {
         definition.name.starts_with('/')
     }
 
-    /// Decodes the catalog entry that `definition` encodes; `None` for a real network, or for an entry from a newer version.
+    /// Decodes the catalog entry that `definition` encodes; `None` for a real network, or for an
+    /// entry from a newer version.
     pub fn of(definition: &NetworkDefinition) -> Option<Self> {
         Self::is_in(definition).then(|| serde_json::from_str(&definition.settings).ok()).flatten()
     }
 
-    /// Encodes this entry as a network definition, so that it can be sent in the `networks` of a cluster view.
+    /// Encodes this entry as a network definition, so that it can be sent in the `networks` of a
+    /// cluster view.
     pub fn to_pseudo_network(&self) -> NetworkDefinition {
         let name = match self {
             Self::Service(service) => format!("{SERVICE_PREFIX}{}", service.name),
@@ -254,7 +262,8 @@ impl CatalogEntry {
 }
 
 impl Catalog {
-    /// Applies a change, and sets the changed object's revision to `revision`. An error changes nothing.
+    /// Applies a change, and sets the changed object's revision to `revision`. An error changes
+    /// nothing.
     pub(crate) fn apply(
         &mut self,
         caller: HostId,
@@ -297,7 +306,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces all entries in a recovery, and gives the services their ports, overriding any other holder. Returns the highest revision.
+    /// Replaces all entries in a recovery, and gives the services their ports, overriding any other
+    /// holder. Returns the highest revision.
     pub(crate) fn restore(
         &mut self,
         entries: impl Iterator<Item = CatalogEntry>,
@@ -314,7 +324,8 @@ impl Catalog {
                 CatalogEntry::Shortage(..) => {}
             }
         }
-        // Errors are ignored: releasing ports cannot fail, and the managers had already granted these ports without conflict.
+        // Errors are ignored: releasing ports cannot fail, and the managers had already granted
+        // these ports without conflict.
         for service in old_services.values().chain(self.services.values()) {
             let _ = allocations.move_service_ports(Some(service), None, now);
         }
@@ -359,7 +370,8 @@ fn check_revision(actual: Option<u64>, expected: Option<u64>) -> Result<(), Allo
     if actual == expected { Ok(()) } else { Err(AllocError::NotHeld) }
 }
 
-/// An upper bound on a service's encoded size in a cluster view, where its strings are JSON-escaped twice.
+/// An upper bound on a service's encoded size in a cluster view, where its strings are JSON-escaped
+/// twice.
 fn encoded_bytes(service: &ServiceDefinition) -> usize {
     let escaped_len = |byte| match byte {
         b'"' | b'\\' => 4,
@@ -382,7 +394,8 @@ pub(crate) const SETTINGS_NAME: &str = "/settings";
 const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.
 const MAX_CHANGE_BYTES: usize = 256 << 10;
-/// The total size limit of all service definitions, chosen so that a full cluster view fits into one RPC response.
+/// The total size limit of all service definitions, chosen so that a full cluster view fits into
+/// one RPC response.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
 /// The estimated size of a catalog entry's names, JSON keys and numbers, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 /// An inclusive range of numbers.
 pub type Range = (u128, u128);
 
-/// Allocates blocks of numbers and records the holder of each. Memory use is proportional to the number of blocks.
+/// Allocates blocks of numbers and records the holder of each. Memory use is proportional to the
+/// number of blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeAllocator<Holder> {
     /// The allocated and quarantined blocks, keyed by their first number.
@@ -34,8 +35,8 @@ impl<Holder> Default for RangeAllocator<Holder> {
 }
 
 impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
-    /// Allocates the first free, aligned block of `size` numbers, a power of two. The search starts at
-    /// `from` and wraps around in `within`. `None` if no block is free.
+    /// Allocates the first free, aligned block of `size` numbers, a power of two. The search starts
+    /// at `from` and wraps around in `within`. `None` if no block is free.
     pub fn take(
         &mut self,
         within: Range,
@@ -53,8 +54,9 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         Some(range)
     }
 
-    /// Allocates a specific range to `holder`, which also succeeds if `holder` has, or last had, exactly that range. On a conflict, the
-    /// error is the holder of the overlapping block, which may be in quarantine.
+    /// Allocates a specific range to `holder`, which also succeeds if `holder` has, or last had,
+    /// exactly that range. On a conflict, the error is the holder of the overlapping block, which
+    /// may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
         if let Some((first, block)) = self.last_overlapping(range)
@@ -165,7 +167,8 @@ mod tests {
 
     const QUARANTINE: Duration = Duration::from_secs(5);
 
-    /// The reference model. It maps each allocated number to the start of its block, its holder, and the end of its quarantine.
+    /// The reference model. It maps each allocated number to the start of its block, its holder,
+    /// and the end of its quarantine.
     type Model = BTreeMap<u128, (u128, u8, Option<Duration>)>;
 
     fn held_blocks(model: &Model) -> Vec<(Range, u8)> {
@@ -186,7 +189,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the allocator with a model that tracks each number. Each step allocates, claims, releases or advances the clock.
+        /// Compares the allocator with a model that tracks each number. Each step allocates,
+        /// claims, releases or advances the clock.
         #[test]
         fn range_allocator_matches_a_reference_model_under_random_operations(
             steps in prop::collection::vec((0..4u8, 0..3u8, any::<[u8; 4]>()), 0..200),

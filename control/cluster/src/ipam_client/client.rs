@@ -38,7 +38,8 @@ pub enum GrantError {
     /// The managers refused the operation.
     #[error(transparent)]
     Refused(#[from] AllocError),
-    /// The managers did not respond, or the grant could not be stored. The operation may still be applied.
+    /// The managers did not respond, or the grant could not be stored. The operation may still be
+    /// applied.
     #[error("{0}")]
     Unanswered(String),
 }
@@ -79,7 +80,8 @@ impl Queue {
         oldest.or_else(|| self.receiver.try_recv().ok())
     }
 
-    /// Runs while a request is in flight: moves new operations to the backlog, and fails each one at its deadline.
+    /// Runs while a request is in flight: moves new operations to the backlog, and fails each one
+    /// at its deadline.
     async fn expire_backlog(&mut self, reason: &str) -> Infallible {
         loop {
             let deadline = self.backlog.front().map(|(deadline, ..)| *deadline);
@@ -103,7 +105,8 @@ pub(crate) struct AllocClient<T> {
     grants: Rc<GrantStore>,
     local_records: Rc<LocalRecordsWatch>,
     queue: Queue,
-    /// When to fetch this host's grants from the managers again, after a grant could not be written to disk.
+    /// When to fetch this host's grants from the managers again, after a grant could not be written
+    /// to disk.
     next_grant_resync: Option<Instant>,
 }
 
@@ -118,14 +121,15 @@ impl<T: AllocTransport> AllocClient<T> {
         Self { transport, grants, local_records, queue, next_grant_resync: None }
     }
 
-    /// Sends this host's allocation requests and network membership to the managers, until the request channel is closed.
+    /// Sends this host's allocation requests and network membership to the managers, until the
+    /// request channel is closed.
     pub(crate) async fn run(mut self, host: HostId) {
         let mut sequencer = RequestSequencer::new(host, Random.next_u64());
         let mut operation = (AllocRequest::Review, discarding_sender());
         let mut reported_networks = None;
         loop {
-            // A `Review` request fetches this host's grants. It is sent alone, because in a batch its result could bring back a block that
-            // the same batch releases.
+            // A `Review` request fetches this host's grants. It is sent alone, because in a batch
+            // its result could bring back a block that the same batch releases.
             let must_be_sent_alone = operation.0 == AllocRequest::Review;
             self.enqueue(&mut sequencer, operation);
             while !must_be_sent_alone && let Some(operation) = self.queue.try_next() {
@@ -150,7 +154,8 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 
     fn enqueue(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
-        // An oversized operation fails here, because the managers would refuse the whole batch for it.
+        // An oversized operation fails here, because the managers would refuse the whole batch for
+        // it.
         if !op.is_bounded() {
             _ = reply_to.send(Err(AllocError::TooMuch.into()));
             return;
@@ -161,7 +166,8 @@ impl<T: AllocTransport> AllocClient<T> {
         }
     }
 
-    /// Sends the pending operations to the managers, and retries until every operation has a result.
+    /// Sends the pending operations to the managers, and retries until every operation has a
+    /// result.
     async fn send_pending(&mut self, sequencer: &mut RequestSequencer<GrantSender>) {
         let mut last_error = String::new();
         while let Some(request) = sequencer.request() {
@@ -208,7 +214,8 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 }
 
-/// Whether `op` must be retried until the managers apply it, because this host's local state already depends on it.
+/// Whether `op` must be retried until the managers apply it, because this host's local state
+/// already depends on it.
 fn must_be_delivered(op: &AllocRequest) -> bool {
     use AllocRequest::{Attend, Return, Review, Unpublish};
     matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
@@ -259,7 +266,8 @@ mod tests {
         assert!(GrantStore::open(directory.path().to_owned()).is_err());
     }
 
-    /// A mock of the managers that is unreachable until the given time, and then applies requests to the given state.
+    /// A mock of the managers that is unreachable until the given time, and then applies requests
+    /// to the given state.
     struct UnreachableManagers(Instant, RefCell<State>);
 
     impl AllocTransport for UnreachableManagers {

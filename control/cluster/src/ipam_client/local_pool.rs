@@ -12,13 +12,14 @@ use model::ipam::{self, Ipam};
 use crate::AddressBlock;
 use crate::ipam::allocator::{AllocRequest, NetworkDefinition};
 
-/// The number of free addresses that a host keeps per network and IP version, so that containers can start while no manager is reachable.
+/// The number of free addresses that a host keeps per network and IP version, so that containers
+/// can start while no manager is reachable.
 const MIN_FREE_ADDRESSES: usize = 2;
 /// How long to wait before repeating a request that the managers refused.
 pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The address blocks that this host is returning to the managers. No addresses are assigned from them. If the host still holds such a
-/// block after a timeout, the release request counts as lost.
+/// The address blocks that this host is returning to the managers. No addresses are assigned from
+/// them. If the host still holds such a block after a timeout, the release request counts as lost.
 #[derive(Debug, Default)]
 pub struct PendingReleases {
     blocks: Vec<(AddressBlock, Instant)>,
@@ -26,7 +27,8 @@ pub struct PendingReleases {
     grant_waiters: Rc<()>,
 }
 
-/// A guard held while a caller waits for an address block from the managers, so that the block is not released as unused.
+/// A guard held while a caller waits for an address block from the managers, so that the block is
+/// not released as unused.
 #[derive(Debug)]
 pub struct PendingGrant {
     requested_at: Instant,
@@ -41,22 +43,26 @@ impl PendingReleases {
         request
     }
 
-    /// Registers a caller that is about to request a grant. No unused block is released while the returned guard exists.
+    /// Registers a caller that is about to request a grant. No unused block is released while the
+    /// returned guard exists.
     pub fn wait(&self, now: Instant) -> PendingGrant {
         PendingGrant { requested_at: now, _registration: Rc::clone(&self.grant_waiters) }
     }
 
-    /// Whether a caller is waiting for an address block. If so, no unused block may be released, because it may be that caller's.
+    /// Whether a caller is waiting for an address block. If so, no unused block may be released,
+    /// because it may be that caller's.
     pub fn is_awaited(&self) -> bool {
         Rc::strong_count(&self.grant_waiters) > 1
     }
 
-    /// Makes `block` usable again after the managers granted it again: cancels any release of it that began before `grant` was requested.
+    /// Makes `block` usable again after the managers granted it again: cancels any release of it
+    /// that began before `grant` was requested.
     pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
         self.blocks.retain(|(released, since)| released != block || *since >= grant.requested_at);
     }
 
-    /// The address blocks in `held` from which addresses may be assigned, by network name. Also forgets finished and timed-out releases.
+    /// The address blocks in `held` from which addresses may be assigned, by network name. Also
+    /// forgets finished and timed-out releases.
     pub fn choice(
         &mut self,
         held: &[AddressBlock],
@@ -84,8 +90,9 @@ pub fn release_request(block: &AddressBlock) -> AllocRequest {
     AllocRequest::Return { network: block.network.clone(), first: block.first }
 }
 
-/// The request that the managers must grant before an endpoint can get its addresses, if any. It claims a `requested` static address or, if
-/// `assigns_automatically`, leases a block for an IP version that has no static and no free address.
+/// The request that the managers must grant before an endpoint can get its addresses, if any. It
+/// claims a `requested` static address or, if `assigns_automatically`, leases a block for an IP
+/// version that has no static and no free address.
 pub fn missing(
     ipam: &Ipam,
     (network, blocks): (&NetworkDefinition, &[AddressBlock]),
@@ -130,8 +137,8 @@ pub fn rebalance(
         let mut free_count = ipam.free_in_local_blocks(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
         let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|b| b.first == b.last);
-        // Addresses in use that the managers have not granted yet may belong to another host, so spare addresses are leased as
-        // replacements.
+        // Addresses in use that the managers have not granted yet may belong to another host, so
+        // spare addresses are leased as replacements.
         let has_unclaimed = unclaimed.iter().any(|address| Family::of(*address) == family);
         if free_count < MIN_FREE_ADDRESSES && (has_unclaimed || !ranges.is_empty()) {
             requests.push(lease_request(name, family));
@@ -141,15 +148,16 @@ pub fn rebalance(
         idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
         for block in ranges.into_iter().filter(|block| is_free(block)) {
             let free_in_block = ipam.free_in_block(name, (block.first, block.last), now);
-            // A block is released only if at least its size in free addresses remains, so that the host does not release and lease in a
-            // loop.
+            // A block is released only if at least its size in free addresses remains, so that the
+            // host does not release and lease in a loop.
             if free_count >= 2 * free_in_block && free_count - free_in_block >= MIN_FREE_ADDRESSES {
                 free_count -= free_in_block;
                 idle_blocks.push(block.clone());
             }
         }
     }
-    // Claims of specific addresses come after the leases, so that a replacement address is available if a claim is refused.
+    // Claims of specific addresses come after the leases, so that a replacement address is
+    // available if a claim is refused.
     let claim = |address| AllocRequest::Claim { network: name.to_owned(), address };
     requests.extend(unclaimed.into_iter().map(claim));
     (requests, idle_blocks)

@@ -8,7 +8,8 @@ use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
 use crate::state::{Reply, Request, Session};
 
 /// A host's outstanding allocation requests. It does no I/O: the caller sends the
-/// [request](RequestSequencer::request) to a manager, and repeats it to any manager until there is a reply.
+/// [request](RequestSequencer::request) to a manager, and repeats it to any manager until there is
+/// a reply.
 #[derive(Debug)]
 pub struct RequestSequencer<Context> {
     host: HostId,
@@ -19,7 +20,8 @@ pub struct RequestSequencer<Context> {
 }
 
 impl<Context> RequestSequencer<Context> {
-    /// A sequencer with no pending operations. `start` is a random number that identifies this run of the process.
+    /// A sequencer with no pending operations. `start` is a random number that identifies this run
+    /// of the process.
     pub fn new(host: HostId, start: u64) -> Self {
         let session = Session { generation: 1, start };
         Self { host, session, serial: 0, in_flight: Vec::new(), queued: VecDeque::new() }
@@ -42,8 +44,8 @@ impl<Context> RequestSequencer<Context> {
         (!asks.is_empty()).then_some(Request { host, session, serial, asks })
     }
 
-    /// Handles a refused request: drops its operations for which `is_kept` is false and returns their contexts. The others are queued
-    /// again.
+    /// Handles a refused request: drops its operations for which `is_kept` is false and returns
+    /// their contexts. The others are queued again.
     pub fn withdraw(&mut self, is_kept: impl Fn(&AllocRequest) -> bool) -> Vec<Context> {
         let (kept, dropped): (Vec<_>, Vec<_>) =
             self.in_flight.drain(..).partition(|(_, op)| is_kept(op));
@@ -56,14 +58,16 @@ impl<Context> RequestSequencer<Context> {
         self.in_flight.iter_mut().map(|(context, _)| context)
     }
 
-    /// Handles a reply, and returns each operation's result. A reply to an earlier request is ignored.
+    /// Handles a reply, and returns each operation's result. A reply to an earlier request is
+    /// ignored.
     pub fn reply(&mut self, reply: Reply) -> Vec<(Context, Result<Grant, AllocError>)> {
         match reply {
             Reply::Done { serial, answers } if serial == self.serial => {
                 let contexts = self.in_flight.drain(..).map(|(context, _)| context);
                 contexts.zip(answers).collect()
             }
-            // The managers still have a session from before this host's restart, so a higher session generation is needed.
+            // The managers still have a session from before this host's restart, so a higher
+            // session generation is needed.
             Reply::Late { generation } if generation >= self.session.generation => {
                 self.session.generation = generation + 1;
                 Vec::new()

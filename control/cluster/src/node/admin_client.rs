@@ -50,7 +50,8 @@ impl AdminClient {
                 self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?;
                 return Ok(AdminReply::Done);
             }
-            // The event loop executes these three commands itself, because they change this host's own membership.
+            // The event loop executes these three commands itself, because they change this host's
+            // own membership.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 return Err(Error::Member);
             }

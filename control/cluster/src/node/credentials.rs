@@ -39,7 +39,8 @@ pub(crate) struct NodeCredentials {
     pub(crate) issued_at: Duration,
     /// The address of this host's RPC server and gossip socket.
     pub(crate) listen: SocketAddr,
-    /// The address of the manager that admitted this host. No other manager is known until the first cluster view arrives.
+    /// The address of the manager that admitted this host. No other manager is known until the
+    /// first cluster view arrives.
     #[serde(rename = "sponsor")]
     pub(crate) join_address: SocketAddr,
     #[serde(default)]
@@ -51,7 +52,8 @@ pub(crate) struct NodeCredentials {
     /// The newest recovery epoch of the cluster that this host has adopted.
     #[serde(default)]
     pub(crate) epoch: Epoch,
-    /// If this manager's Raft log was rolled back: a log index that another member has seen and that the log lacks.
+    /// If this manager's Raft log was rolled back: a log index that another member has seen and
+    /// that the log lacks.
     #[serde(default)]
     pub(crate) lost_revision: Option<u64>,
 }
@@ -82,7 +84,8 @@ impl NodeCredentials {
         if managers.is_empty() { vec![self.join_address] } else { managers }
     }
 
-    /// An RPC client that authenticates with these credentials and trusts the cluster's CA and members.
+    /// An RPC client that authenticates with these credentials and trusts the cluster's CA and
+    /// members.
     pub(crate) fn member_rpc(&self, identity: &Identity) -> Result<MemberRpc, Error> {
         let tls = TlsEndpoint::new(certified_key(&self.admission, identity)?, ALPN_PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
@@ -110,7 +113,8 @@ pub(crate) fn delete_state(directory: &Path) {
     }
 }
 
-/// Returns the restart counter for a new start: the time in microseconds, but above `previous`, so it rises even after a clock or disk rollback.
+/// Returns the restart counter for a new start: the time in microseconds, but above `previous`, so
+/// it rises even after a clock or disk rollback.
 pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
     u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX).max(previous.saturating_add(1))
 }

@@ -11,10 +11,11 @@ use tokio::net::TcpListener;
 use super::credentials::NodeCredentials;
 use super::status::MemberRpc;
 
-/// How long to wait for a process with this host's identity to answer at its registered address. A host that has moved starts this much
-/// later.
+/// How long to wait for a process with this host's identity to answer at its registered address. A
+/// host that has moved starts this much later.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The shorter probe timeout for a host behind NAT, which probes at every restart. A long delay would get the host declared dead.
+/// The shorter probe timeout for a host behind NAT, which probes at every restart. A long delay
+/// would get the host declared dead.
 const NAT_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Whether another process with this host's `identity` answers at `address`.
@@ -30,8 +31,9 @@ pub(crate) async fn has_duplicate_at(
     peer.identity == identity.fingerprint() && peer.boot_epoch != credentials.boot_epoch
 }
 
-/// If this host runs from a cloned state directory, returns the address of the original host. This is checked before the membership
-/// resumes, so that a clone neither votes nor releases the original's addresses.
+/// If this host runs from a cloned state directory, returns the address of the original host. This
+/// is checked before the membership resumes, so that a clone neither votes nor releases the
+/// original's addresses.
 pub(crate) async fn find_clone_source(
     credentials: &NodeCredentials,
     identity: &Identity,
@@ -40,7 +42,8 @@ pub(crate) async fn find_clone_source(
     let timeout = match TcpListener::bind(credentials.listen).await {
         Ok(_) if credentials.listen == known_addr => return None,
         Ok(_) => NAT_PROBE_TIMEOUT,
-        // The port is still bound by the previous heddle process on this host, so the state directory is not a copy.
+        // The port is still bound by the previous heddle process on this host, so the state
+        // directory is not a copy.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
         Err(_) => PROBE_TIMEOUT,
     };

@@ -30,7 +30,8 @@ use crate::HostId;
 use crate::gossip::Detector;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
-/// The number of datagrams read per batch, and the pause after a full batch. They allow ten times the traffic of a 1,000-host cluster.
+/// The number of datagrams read per batch, and the pause after a full batch. They allow ten times
+/// the traffic of a 1,000-host cluster.
 const RECEIVE_BATCH_LEN: usize = 128;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 const MAX_DATAGRAM_BYTES: usize = 1_200;
@@ -46,17 +47,19 @@ pub(crate) struct GossipConfig {
 /// The gossip thread. It ends when the last reference is dropped.
 pub(crate) type GossipThread = ServiceThread<GossipConfig>;
 
-/// The cluster thread's side of passing the gossip port from one process to the next in a hot restart.
+/// The cluster thread's side of passing the gossip port from one process to the next in a hot
+/// restart.
 #[derive(Debug, Default)]
 pub(crate) struct GossipHandoff {
     /// Whether gossip must not start yet, because the previous gossip thread still has the port.
     pub(crate) is_deferred: Cell<bool>,
-    /// The running gossip thread, which the control thread can keep beyond the cluster thread's end.
+    /// The running gossip thread, which the control thread can keep beyond the cluster thread's
+    /// end.
     pub(crate) running: watch::Sender<Weak<GossipThread>>,
 }
 
-/// Starts the gossip thread, which is separate so that a host that waits for its disk is not declared
-/// dead. It takes the member list as requests, and reports liveness changes on `events`.
+/// Starts the gossip thread, which is separate so that a host that waits for its disk is not
+/// declared dead. It takes the member list as requests, and reports liveness changes on `events`.
 pub(crate) fn start(
     local_host: HostId,
     socket: tokio::net::UdpSocket,
@@ -75,7 +78,8 @@ struct Wakeup(OwnedFd);
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
-        // Writing to an eventfd fails only if its counter is full, and then the thread wakes anyway.
+        // Writing to an eventfd fails only if its counter is full, and then the thread wakes
+        // anyway.
         let _ = write(&self.0, &1_u64.to_ne_bytes());
     }
 }
@@ -92,7 +96,8 @@ impl Wakeup {
     }
 }
 
-/// The gossip thread's main loop. It runs the failure detector and reports liveness changes until the request channel is closed.
+/// The gossip thread's main loop. It runs the failure detector and reports liveness changes until
+/// the request channel is closed.
 fn run_gossip_loop(
     mut transport: GossipTransport,
     mut configs: UnboundedReceiver<GossipConfig>,
@@ -112,7 +117,8 @@ fn run_gossip_loop(
                 wakeup.wait(&transport.socket, timeout);
             }
         }
-        // Received messages are handled before timers: if this thread was delayed, the replies to its probes may already be waiting.
+        // Received messages are handled before timers: if this thread was delayed, the replies to
+        // its probes may already be waiting.
         let is_batch_full = transport.receive();
         transport.detector.handle_timeout(transport.started.elapsed());
         transport.send();
@@ -165,7 +171,8 @@ impl GossipTransport {
         self.detector.set_slow_probing(probes_slowly);
         self.hosts = hosts;
         self.cipher = GossipCipher::new(&keyring);
-        // Without a gossip key no message can be encrypted, so the failure detector gets no hosts to probe.
+        // Without a gossip key no message can be encrypted, so the failure detector gets no hosts
+        // to probe.
         let hosts = self.hosts.keys().copied().filter(|_| self.cipher.can_seal());
         self.detector.set_members(&hosts.collect(), self.started.elapsed());
     }
@@ -183,7 +190,8 @@ impl GossipTransport {
         true
     }
 
-    /// Encrypts and sends the failure detector's outgoing messages. A send error is treated like packet loss.
+    /// Encrypts and sends the failure detector's outgoing messages. A send error is treated like
+    /// packet loss.
     fn send(&mut self) {
         for (host, message) in self.detector.take_outgoing() {
             let Some(&to) = self.hosts.get(&host) else { continue };

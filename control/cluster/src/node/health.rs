@@ -1,4 +1,5 @@
-//! The cluster membership diagnostics for `heddle doctor`, partly collected by querying other members.
+//! The cluster membership diagnostics for `heddle doctor`, partly collected by querying other
+//! members.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -82,7 +83,8 @@ impl Health {
         {
             queries.spawn_local(query_member(member_rpc.clone(), Some(*host), member.address));
         }
-        // The join address is queried too if no member advertises it, because it may be the NAT address of a manager.
+        // The join address is queried too if no member advertises it, because it may be the NAT
+        // address of a manager.
         if seed != listen && view.members.values().all(|peer| peer.address != *seed) {
             queries.spawn_local(query_member(member_rpc, None, *seed));
         }
@@ -93,7 +95,8 @@ impl Health {
             let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
             let member_reply =
                 replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
-            // A member of an earlier release refuses the status request, which shows that it is reachable and so is no error.
+            // A member of an earlier release refuses the status request, which shows that it is
+            // reachable and so is no error.
             let error = direct_result.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {
@@ -121,7 +124,8 @@ async fn query_member(
     let sent_at = since_epoch();
     let status = member_rpc.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
     let contact = status.map(|Status { identity, time, seen_as, .. }| {
-        // The peer read its clock at an unknown time during the request, so only the offset beyond that interval is certain.
+        // The peer read its clock at an unknown time during the request, so only the offset beyond
+        // that interval is certain.
         let clock_offset_ms = difference_ms(time, time.max(sent_at).min(since_epoch()));
         (identity, Probe { reached_at: address, seen_as, clock_offset_ms })
     });

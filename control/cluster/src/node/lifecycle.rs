@@ -54,7 +54,8 @@ use crate::{HostId, Role};
 
 pub(crate) use renewal::{certified_key, self_signed_certificate};
 
-/// From this many workers on, managers send fewer gossip probes, which makes up for the CPU time that they spend on Raft.
+/// From this many workers on, managers send fewer gossip probes, which makes up for the CPU time
+/// that they spend on Raft.
 const MIN_PROBING_WORKERS: usize = 16;
 
 #[derive(Debug)]
@@ -70,11 +71,13 @@ pub(crate) enum NodeEvent {
     Dismissed,
     /// Another process with this host's identity is running at this address.
     Duplicate(SocketAddr),
-    /// After a cluster recovery, this host's address blocks and ports were replaced with the list from the new managers.
+    /// After a cluster recovery, this host's address blocks and ports were replaced with the list
+    /// from the new managers.
     GrantsReplaced,
 }
 
-/// This host's identity, state directory, records and grants, which persist when it joins or leaves a cluster.
+/// This host's identity, state directory, records and grants, which persist when it joins or leaves
+/// a cluster.
 #[derive(Clone)]
 pub(crate) struct NodeResources {
     pub(crate) identity: Identity,
@@ -102,9 +105,11 @@ pub(crate) struct LocalNode {
     replica: Rc<ReplicaStore>,
     pub(super) handler: Rc<RpcHandler>,
     tasks: Tasks,
-    /// When a newly issued certificate last showed that this host's clock disagrees with the leader's.
+    /// When a newly issued certificate last showed that this host's clock disagrees with the
+    /// leader's.
     clock_skew_seen_at: Option<Instant>,
-    /// The address of the manager that announced a cluster recovery. It is tried first, until a view of the recovered cluster arrives.
+    /// The address of the manager that announced a cluster recovery. It is tried first, until a
+    /// view of the recovered cluster arrives.
     announced_manager: Option<SocketAddr>,
     reconcile_error: Option<String>,
 }
@@ -229,7 +234,8 @@ impl LocalNode {
             view.members.keys().any(|host| !self.credentials.view.members.contains_key(host));
         self.credentials.view = view;
         self.needs_saving = true;
-        // After a crash, the daemon awaits the records of the stored members only, and refuses what it does not know.
+        // After a crash, the daemon awaits the records of the stored members only, and refuses what
+        // it does not know.
         if has_new_member {
             self.store_changes();
         }
@@ -247,7 +253,8 @@ impl LocalNode {
         GossipConfig { hosts: self.peer_addresses(), keyring: ring.clone(), probes_slowly }
     }
 
-    /// Updates the list of manager addresses to try, sorted so that this host and live managers come first.
+    /// Updates the list of manager addresses to try, sorted so that this host and live managers
+    /// come first.
     fn update_managers(&self) {
         let mut managers = self.credentials.manager_addresses();
         let peers = self.peer_addresses();
@@ -259,7 +266,8 @@ impl LocalNode {
         self.session.managers.addresses.send_replace(managers);
     }
 
-    /// Records a peer's new liveness. If the peer has restarted, its sync connection is reopened, because the old one may hang.
+    /// Records a peer's new liveness. If the peer has restarted, its sync connection is reopened,
+    /// because the old one may hang.
     pub(crate) fn apply_liveness(&mut self, change: gossip::LivenessChange) -> Result<(), Error> {
         let gossip::LivenessChange { host, liveness, has_returned } = change;
         self.liveness.insert(host, liveness);
@@ -296,8 +304,8 @@ impl LocalNode {
         })
     }
 
-    /// The peers in each of this host's networks. If the managers have not listed a network yet, every host that shares any network with
-    /// this host is assumed to be in it.
+    /// The peers in each of this host's networks. If the managers have not listed a network yet,
+    /// every host that shares any network with this host is assumed to be in it.
     fn network_peers(&self, peers: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
         let view = &self.credentials.view;
         let is_member = |host: &&HostId| peers.contains_key(host);
@@ -309,7 +317,8 @@ impl LocalNode {
         records.networks.iter().map(|vni| (*vni, peers_of_vni(vni))).collect()
     }
 
-    /// Brings the recovery epoch, RPC listener, Raft role and certificate up to date, and stores the credentials if they changed.
+    /// Brings the recovery epoch, RPC listener, Raft role and certificate up to date, and stores
+    /// the credentials if they changed.
     pub(crate) async fn reconcile(&mut self) {
         self.reconcile_epoch().await;
         let reconciliation = async {
@@ -335,7 +344,8 @@ impl LocalNode {
         }
     }
 
-    /// Reports this host's address and protocol version to the managers while their member entry for it is out of date.
+    /// Reports this host's address and protocol version to the managers while their member entry
+    /// for it is out of date.
     fn reconcile_node_info(&mut self) {
         let entry = self.credentials.view.members.get(&self.host_id());
         let update = self.node_info.as_ref().zip(entry).map(|(info, entry)| {
@@ -351,7 +361,8 @@ impl LocalNode {
         }
     }
 
-    /// Starts a task that reports `member` to the managers, unless a clone of this host answers at the address in `entry`.
+    /// Starts a task that reports `member` to the managers, unless a clone of this host answers at
+    /// the address in `entry`.
     fn spawn_report(&self, member: Member, entry: &Member) -> JoinSet<()> {
         let old_addr = entry.address;
         let rpc = MemberRpc { timeout: PROBE_TIMEOUT, ..self.member_rpc.clone() };
@@ -369,7 +380,8 @@ impl LocalNode {
         })
     }
 
-    /// Asks the managers to remove this host. If it is the cluster's only member, no request is sent.
+    /// Asks the managers to remove this host. If it is the cluster's only member, no request is
+    /// sent.
     pub(crate) async fn leave(&self) -> Result<(), Error> {
         let host = self.host_id();
         let view = &self.credentials.view;
@@ -402,7 +414,8 @@ impl LocalNode {
         self.tasks.alloc_client = spawn_owned(client.run(self.host_id()));
     }
 
-    /// Fetches this host's grants again and reports its networks, because a cluster recovery may have lost both.
+    /// Fetches this host's grants again and reports its networks, because a cluster recovery may
+    /// have lost both.
     fn resync_grants(&mut self) {
         self.start_alloc_client();
         let alloc_requests = self.alloc_requests.clone();
@@ -448,7 +461,8 @@ impl LocalNode {
         self.credentials.listen = listen;
         self.needs_saving = true;
         self.update_managers();
-        // Long polls opened from this host's old address would never get a response, so they are restarted.
+        // Long polls opened from this host's old address would never get a response, so they are
+        // restarted.
         self.restart_view_polling();
         self.sync_tasks.clear();
         self.update_sync_tasks()

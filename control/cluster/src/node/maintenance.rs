@@ -66,7 +66,8 @@ pub enum MaintenanceError {
     /// The backup's state cannot be parsed.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
-    /// The state to recover has a different CA from the cluster, so the members would reject the recovered manager.
+    /// The state to recover has a different CA from the cluster, so the members would reject the
+    /// recovered manager.
     #[error(
         "the state to recover has another CA than the cluster: it belongs to another cluster, or \
          is older than the last `heddle cluster rotate-ca`"
@@ -79,7 +80,8 @@ pub enum MaintenanceError {
 
 impl Backup {
     pub(crate) fn from_state(state: &State) -> Result<Self, serde_json::Error> {
-        // The state is embedded as a string, because it contains 128-bit numbers, which most JSON parsers would round.
+        // The state is embedded as a string, because it contains 128-bit numbers, which most JSON
+        // parsers would round.
         Ok(Self { format: BACKUP_FORMAT, version: VERSION, state: serde_json::to_string(state)? })
     }
 

@@ -23,7 +23,8 @@ pub(crate) const MAX_BURST: u32 = 64;
 pub(crate) struct ConnectionLimiter {
     /// The theoretical arrival time (TAT) of each bucket, as in the generic cell rate algorithm.
     gcra_tats: [Instant; BUCKET_COUNT],
-    /// The last source address of each member, which may differ from its listen address. These addresses are not rate-limited.
+    /// The last source address of each member, which may differ from its listen address. These
+    /// addresses are not rate-limited.
     member_addresses: BTreeMap<HostId, IpAddr>,
 }
 
@@ -45,7 +46,8 @@ impl ConnectionLimiter {
         is_admitted
     }
 
-    /// Exempts `from` from the rate limit once a connection from it has authenticated as member `host`, and refunds that connection.
+    /// Exempts `from` from the rate limit once a connection from it has authenticated as member
+    /// `host`, and refunds that connection.
     pub(crate) fn exempt(&mut self, host: HostId, from: IpAddr) {
         if self.member_addresses.insert(host, from) != Some(from) {
             let arrival_time = self.bucket_of(from);
@@ -53,7 +55,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// The bucket of an address. IPv6 addresses count by /64, since one client may own a whole prefix.
+    /// The bucket of an address. IPv6 addresses count by /64, since one client may own a whole
+    /// prefix.
     fn bucket_of(&mut self, from: IpAddr) -> &mut Instant {
         let hash = match from.to_canonical() {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),

@@ -40,7 +40,8 @@ impl SyncTasks {
         Self { replica, events, tasks: BTreeMap::new(), _publisher: spawn_owned(publisher) }
     }
 
-    /// Starts and stops sync tasks so that there is one for each host in `sources`. `connect` creates the transport for a new task.
+    /// Starts and stops sync tasks so that there is one for each host in `sources`. `connect`
+    /// creates the transport for a new task.
     pub(crate) fn set_sources<T: SyncTransport + 'static, E>(
         &mut self,
         sources: BTreeMap<HostId, (SocketAddr, Subscriptions)>,
@@ -69,7 +70,8 @@ impl SyncTasks {
         Ok(())
     }
 
-    /// Aborts the sync task for `host`, whose pending request may hang. [`Self::set_sources`] starts a new one.
+    /// Aborts the sync task for `host`, whose pending request may hang. [`Self::set_sources`]
+    /// starts a new one.
     pub(crate) fn abort_task(&mut self, host: HostId) {
         self.tasks.remove(&host);
     }

@@ -39,7 +39,8 @@ pub(crate) struct StagedRecovery {
 }
 
 impl StagedRecovery {
-    /// Updates `state` with what the reachable members report, and writes it to a temporary Raft log.
+    /// Updates `state` with what the reachable members report, and writes it to a temporary Raft
+    /// log.
     pub(crate) async fn prepare(
         mut state: State,
         info: NodeInfo,
@@ -72,7 +73,8 @@ impl StagedRecovery {
         Ok(Self { credentials, unreachable })
     }
 
-    /// Replaces the Raft log with the staged one, sets the old one aside, and stores the new credentials. Raft must not be running.
+    /// Replaces the Raft log with the staged one, sets the old one aside, and stores the new
+    /// credentials. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
         let Self { credentials, unreachable } = self;
         let rename_result = replace_log(directory, STAGED_FILE_NAME, credentials.epoch);
@@ -84,10 +86,12 @@ impl StagedRecovery {
     }
 }
 
-/// Queries the members before a recovery. It presents a manager certificate of the old epoch, so that no host adopts the new epoch yet.
+/// Queries the members before a recovery. It presents a manager certificate of the old epoch, so
+/// that no host adopts the new epoch yet.
 struct MemberSurvey {
     member_rpc: MemberRpc,
-    /// The hosts to query: the members in the state being recovered, and those in this host's last cluster view.
+    /// The hosts to query: the members in the state being recovered, and those in this host's last
+    /// cluster view.
     hosts: BTreeMap<HostId, Member>,
 }
 
@@ -101,7 +105,8 @@ impl MemberSurvey {
         let (host, epoch) = previous.map(|old| (old.admission.host, old.epoch)).unwrap_or_default();
         let admission = new_admission(state, epoch.max(state.roster.epoch), host, identity)?;
         if let Some(credentials) = previous {
-            // A different CA is acceptable if this host is a member of the recovered state and has merely missed a CA rotation.
+            // A different CA is acceptable if this host is a member of the recovered state and has
+            // merely missed a CA rotation.
             let missed_ca_rotation = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
             if credentials.admission.authority != admission.authority && !missed_ca_rotation {
@@ -118,7 +123,8 @@ impl MemberSurvey {
         Ok(Self { member_rpc, hosts })
     }
 
-    /// Updates `state` to the newest cluster view of any member, and returns each member's networks, address blocks and ports.
+    /// Updates `state` to the newest cluster view of any member, and returns each member's
+    /// networks, address blocks and ports.
     async fn merge_member_state(
         &self,
         state: &mut State,

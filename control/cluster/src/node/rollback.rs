@@ -15,17 +15,19 @@ use crate::HostId;
 use crate::raft::manager::Manager;
 use crate::rpc::RpcError;
 
-/// How long after its start a manager believes a member whose view is newer than the Raft log, and so assumes a rollback. Without this
-/// limit, a faulty worker could stop one leader after another.
+/// How long after its start a manager believes a member whose view is newer than the Raft log, and
+/// so assumes a rollback. Without this limit, a faulty worker could stop one leader after another.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
-/// A sole Raft voter asks up to this many members for their view revisions before it starts. The next constant is the timeout.
+/// A sole Raft voter asks up to this many members for their view revisions before it starts. The
+/// next constant is the timeout.
 const MAX_QUERIED_MEMBERS: usize = 32;
 const REVISION_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) const ROLLBACK_MESSAGE: &str = "this manager's Raft log is older than what members know, so \
     its state directory was rolled back: run `heddle cluster recover`";
 
-/// Detects a rolled-back Raft log by comparing it with the view revisions that members send in their polls.
+/// Detects a rolled-back Raft log by comparing it with the view revisions that members send in
+/// their polls.
 #[derive(Default)]
 pub(crate) struct RollbackDetector {
     window_start: Cell<Option<Instant>>,
@@ -38,7 +40,8 @@ impl RollbackDetector {
         self.lost_revision.set(None);
     }
 
-    /// Redirects a member to another manager if the member's view revision is beyond the end of this manager's Raft log.
+    /// Redirects a member to another manager if the member's view revision is beyond the end of
+    /// this manager's Raft log.
     pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
         let log_is_behind = || revision > manager.machine.log.last_index();
         if !log_is_behind() {
@@ -54,7 +57,8 @@ impl RollbackDetector {
     }
 }
 
-/// The highest view revision among a sample of members. A sole voter checks it for a rollback before starting, since it would commit at once.
+/// The highest view revision among a sample of members. A sole voter checks it for a rollback
+/// before starting, since it would commit at once.
 pub(crate) async fn newest_revision(
     member_rpc: &MemberRpc,
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,

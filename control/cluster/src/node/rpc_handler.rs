@@ -38,7 +38,8 @@ use crate::state::members::{Change, Member, addresses, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
-/// A long poll for the cluster view waits at least `MIN_VIEW_POLL_WAIT`, and then times out at the next multiple of this period.
+/// A long poll for the cluster view waits at least `MIN_VIEW_POLL_WAIT`, and then times out at the
+/// next multiple of this period.
 pub(crate) const VIEW_POLL_PERIOD: Duration = Duration::from_secs(25);
 const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
@@ -98,7 +99,8 @@ impl Admission {
 
 pub(crate) struct RpcHandler {
     pub(super) member_rpc: MemberRpc,
-    /// When notified, all member connections are closed, so that the members have to authenticate again.
+    /// When notified, all member connections are closed, so that the members have to authenticate
+    /// again.
     pub(super) disconnect_all: Notify,
     pub(crate) status: LocalStatus,
     pub(crate) rollback: RollbackDetector,
@@ -119,7 +121,8 @@ impl RpcHandler {
         Self { member_rpc, disconnect_all, status, rollback, replica, addresses, manager, epoch }
     }
 
-    /// Sets the view, whose members may sync records, and updates the addresses that have changed in it.
+    /// Sets the view, whose members may sync records, and updates the addresses that have changed
+    /// in it.
     pub(crate) fn set_view(&self, view: View) {
         let old_addrs: BTreeMap<_, _> =
             addresses(&self.status.view.replace(view).members).collect();
@@ -139,7 +142,8 @@ impl RpcHandler {
         self.manager.borrow().clone()
     }
 
-    /// This host's Raft node, unless a cluster recovery has superseded its log or the log was rolled back.
+    /// This host's Raft node, unless a cluster recovery has superseded its log or the log was
+    /// rolled back.
     fn serving_manager(&self) -> Option<Manager> {
         let is_current_epoch = self.epoch.get() == self.member_rpc.trust.epoch();
         self.manager().filter(|_| is_current_epoch && self.rollback.lost_revision.get().is_none())
@@ -172,8 +176,8 @@ impl RpcHandler {
                 encode_response(&self.status.member_allocations())
             }
             (NODE_INFO_PATH, Ok(peer)) => {
-                // The new address is used before Raft commits it, because managers that have moved could otherwise never reach each other
-                // to commit.
+                // The new address is used before Raft commits it, because managers that have moved
+                // could otherwise never reach each other to commit.
                 let Member { address, .. } = serde_json::from_slice(body)?;
                 self.addresses.borrow_mut().insert(peer.claims.host, address);
                 self.serve_as_manager(caller, path, body).await
@@ -187,10 +191,12 @@ impl RpcHandler {
         matches!(timeout(QUORUM_TIMEOUT, manager.ensure_linearizable()).await, Ok(Ok(())))
     }
 
-    /// Handles the RPCs that only a manager serves, such as joins, allocations and membership changes.
+    /// Handles the RPCs that only a manager serves, such as joins, allocations and membership
+    /// changes.
     async fn serve_as_manager(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
         let manager = self.serving_manager().ok_or_else(|| match path {
-            // This refusal is final, so that a joining host reports it instead of retrying with other managers.
+            // This refusal is final, so that a joining host reports it instead of retrying with
+            // other managers.
             JOIN_PATH => RpcError::refused("the contacted host is not a manager of its cluster"),
             _ => RpcError::Elsewhere(None),
         })?;
@@ -203,7 +209,8 @@ impl RpcHandler {
             RpcError::Refused(format!("only cluster members may make this request: {reason}"))
         });
         let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
-        // These requests read the replicated state, so this manager first confirms that it is the leader and up to date.
+        // These requests read the replicated state, so this manager first confirms that it is the
+        // leader and up to date.
         if [RENEW_PATH, JOIN_SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
             manager.ensure_linearizable().await?;
         }
@@ -256,15 +263,17 @@ impl Manager {
             self.remove_unreachable_members(node, member_rpc).await?;
         }
         let host = self.commit_change(Change::Admit(member)).await?;
-        // The member is bound to its Docker swarm node first, so that no certificate exists for an unbound member.
+        // The member is bound to its Docker swarm node first, so that no certificate exists for an
+        // unbound member.
         if let Some(node) = node {
             self.propose(RaftOperation::Serve(Request::bind_swarm_node(host, node))).await?;
         }
         self.issue_admission(&caller.certificate, host)
     }
 
-    /// Removes the unreachable members that are bound to a Docker swarm node. A node that has lost its state directory rejoins with a new
-    /// identity, and its old member entry would block its name and address.
+    /// Removes the unreachable members that are bound to a Docker swarm node. A node that has lost
+    /// its state directory rejoins with a new identity, and its old member entry would block its
+    /// name and address.
     async fn remove_unreachable_members(
         &self,
         node: &SwarmObject,
@@ -316,7 +325,8 @@ impl Manager {
         Ok(new_fingerprint)
     }
 
-    /// Refuses to remove or demote the only Raft voter. Other managers may exist, but still be non-voting learners.
+    /// Refuses to remove or demote the only Raft voter. Other managers may exist, but still be
+    /// non-voting learners.
     fn protect_last_voter(&self, change: &Change) -> Result<(), RpcError> {
         let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
             return Ok(());
@@ -357,7 +367,8 @@ impl Manager {
         path: &str,
         body: &[u8],
     ) -> Response {
-        // The caller's role is read from the member table, because the role in its certificate may be outdated.
+        // The caller's role is read from the member table, because the role in its certificate may
+        // be outdated.
         let is_manager = self.member(host)?.role == Role::Manager;
         let refuse = |reason: &str| Err(RpcError::refused(reason));
         let refuse_worker = |action: &str| refuse(&format!("only managers may {action}"));
@@ -412,8 +423,8 @@ impl Manager {
     }
 }
 
-/// The timeout of a long poll that starts at the Unix time `now`. Timeouts are aligned across all polls and managers, so that a manager
-/// wakes once per period instead of twice per member.
+/// The timeout of a long poll that starts at the Unix time `now`. Timeouts are aligned across all
+/// polls and managers, so that a manager wakes once per period instead of twice per member.
 fn view_poll_timeout(now: Duration) -> Duration {
     let offset_ns = (now + MIN_VIEW_POLL_WAIT).as_nanos() % VIEW_POLL_PERIOD.as_nanos();
     MIN_VIEW_POLL_WAIT + VIEW_POLL_PERIOD
@@ -424,7 +435,8 @@ fn encode_response(response: &impl Serialize) -> Response {
     Ok(serde_json::to_vec(response)?)
 }
 
-/// Checks that a member's name, addresses and fingerprint form a valid `[[peer]]` configuration for other hosts.
+/// Checks that a member's name, addresses and fingerprint form a valid `[[peer]]` configuration for
+/// other hosts.
 pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
         RpcError::Refused(format!(

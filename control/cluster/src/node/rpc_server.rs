@@ -39,10 +39,12 @@ pub(crate) const MAX_UNAUTHENTICATED: usize = 128;
 
 const MAX_CONNECTIONS_PER_MEMBER: usize = 32;
 
-/// The maximum request sizes for a non-member, a worker (which may list all its record sets) and a manager (which may send a snapshot).
+/// The maximum request sizes for a non-member, a worker (which may list all its record sets) and a
+/// manager (which may send a snapshot).
 const MAX_REQUEST_BYTES: [usize; 3] = [16 << 10, 16 << 20, 256 << 20];
 
-/// Each time the rate limit has rejected about this many connections, the accept loop sleeps for the given time.
+/// Each time the rate limit has rejected about this many connections, the accept loop sleeps for
+/// the given time.
 const REJECT_BACKOFF: (u64, Duration) = (32, Duration::from_millis(2));
 
 /// The delay after an `accept` error, which is likely to recur.
@@ -67,7 +69,8 @@ impl Caller {
 struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
 
 impl OpenConnections {
-    /// Registers a connection of the member `host`, or `None` if unauthenticated. Above the limit for `host`, aborts its oldest connection.
+    /// Registers a connection of the member `host`, or `None` if unauthenticated. Above the limit
+    /// for `host`, aborts its oldest connection.
     fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
         let mut by_host = self.0.borrow_mut();
         let connections = by_host.entry(host).or_default();

@@ -28,12 +28,14 @@ use crate::rpc::{
 };
 use crate::state::members::Member;
 
-/// The initial and the maximum retry interval for reporting this host's address and version until the managers apply them.
+/// The initial and the maximum retry interval for reporting this host's address and version until
+/// the managers apply them.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The addresses through which this host reaches the managers: the known managers and the configured seeds. Clones share them.
+/// The addresses through which this host reaches the managers: the known managers and the
+/// configured seeds. Clones share them.
 #[derive(Clone)]
 pub(crate) struct ManagerSession {
     pub(crate) managers: ManagerClient,
@@ -44,10 +46,12 @@ pub(crate) struct ManagerSession {
 impl ManagerSession {
     /// Long-polls the managers in turn, and sends each new view as an event.
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
-        // Lowers the stored revision so that the whole view is fetched again, because an older heddle may have stored only part of it.
+        // Lowers the stored revision so that the whole view is fetched again, because an older
+        // heddle may have stored only part of it.
         view.revision = view.revision.saturating_sub(1);
         view.is_whole = false;
-        // The connection to each manager stays open while others are polled, which saves a TLS handshake per poll.
+        // The connection to each manager stays open while others are polled, which saves a TLS
+        // handshake per poll.
         let mut failures = 0;
         let mut clients = BTreeMap::new();
         for attempt in 0.. {
@@ -67,7 +71,8 @@ impl ManagerSession {
         }
     }
 
-    /// Searches for a manager among the seeds and members after all known managers have failed, since they may have moved or been replaced.
+    /// Searches for a manager among the seeds and members after all known managers have failed,
+    /// since they may have moved or been replaced.
     async fn search_managers(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
         let mut candidates = self.seeds.borrow().clone();
         candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
@@ -82,7 +87,8 @@ impl ManagerSession {
         }
     }
 
-    /// Long-polls one manager until a poll fails or times out without an update. Returns whether the manager has responded.
+    /// Long-polls one manager until a poll fails or times out without an update. Returns whether
+    /// the manager has responded.
     async fn poll_manager(
         &self,
         client: &mut RpcClient,
@@ -102,16 +108,19 @@ impl ManagerSession {
                 }
                 Ok(Err(RpcError::Dismissed)) => {
                     let _ = events.send(NodeEvent::Dismissed);
-                    // The task waits here until it is dropped, which happens when the event loop ends this host's membership.
+                    // The task waits here until it is dropped, which happens when the event loop
+                    // ends this host's membership.
                     pending().await
                 }
-                // A manager that has no update may be cut off from the leader, so the next manager is polled.
+                // A manager that has no update may be cut off from the leader, so the next manager
+                // is polled.
                 Ok(Ok(None)) => return true,
                 result => {
                     if let Ok(Err(error)) = result {
                         self.warn_of_refusal(&error);
                     }
-                    // The connection is closed, because the manager may accept this host's certificate in a new TLS handshake.
+                    // The connection is closed, because the manager may accept this host's
+                    // certificate in a new TLS handshake.
                     client.close();
                     sleep(FAILOVER_DELAY).await;
                     return has_responded;
@@ -120,8 +129,8 @@ impl ManagerSession {
         }
     }
 
-    /// Opens a connection to each manager except `current` in advance. Otherwise, at a failover, all members would start a TLS handshake
-    /// with the next manager at once.
+    /// Opens a connection to each manager except `current` in advance. Otherwise, at a failover,
+    /// all members would start a TLS handshake with the next manager at once.
     async fn preconnect_other_managers(
         &self,
         clients: &mut BTreeMap<SocketAddr, RpcClient>,
@@ -133,7 +142,8 @@ impl ManagerSession {
             clients.retain(|address, _| managers.contains(address));
             for to in managers.into_iter().filter(|to| *to != current) {
                 if let Entry::Vacant(entry) = clients.entry(to) {
-                    // A connection error is ignored, because the first poll of this manager connects again.
+                    // A connection error is ignored, because the first poll of this manager
+                    // connects again.
                     let _ = entry.insert(self.client_for(to)).open().await;
                 }
             }
@@ -156,12 +166,14 @@ impl ManagerSession {
     }
 }
 
-/// Reports this host's member entry to the managers, with backoff. The caller drops the task once the cluster view has the entry.
+/// Reports this host's member entry to the managers, with backoff. The caller drops the task once
+/// the cluster view has the entry.
 pub(crate) async fn report_node_info(session: ManagerSession, member: Member) {
     let mut pause = MIN_REPORT_INTERVAL;
     let mut last_refusal = String::new();
     loop {
-        // Reports to all managers, because there may be no leader while they cannot reach each other.
+        // Reports to all managers, because there may be no leader while they cannot reach each
+        // other.
         let managers = session.managers.addresses.borrow().clone();
         let seeds = session.seeds.borrow().clone();
         let mut contacted = BTreeSet::new();

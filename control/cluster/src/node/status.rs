@@ -1,5 +1,6 @@
-//! Status requests, which any member answers about itself without a quorum, and the client that sends them to many members at once. They
-//! are used by recovery, CA rotation, `heddle doctor` and the detection of cloned or rolled-back state directories.
+//! Status requests, which any member answers about itself without a quorum, and the client that
+//! sends them to many members at once. They are used by recovery, CA rotation, `heddle doctor` and
+//! the detection of cloned or rolled-back state directories.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -41,7 +42,8 @@ pub(crate) struct StatusRequest {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) identity: Fingerprint,
-    /// The host's restart counter. It differs between two hosts that run with copies of one state directory.
+    /// The host's restart counter. It differs between two hosts that run with copies of one state
+    /// directory.
     #[serde(rename = "start")]
     pub(crate) boot_epoch: u64,
     pub(crate) revision: u64,
@@ -50,7 +52,8 @@ pub(crate) struct Status {
     pub(crate) time: Duration,
     /// The requester's source IP address, as the responding host saw it.
     pub(crate) seen_as: IpAddr,
-    /// Whether the responding host is the Raft leader and has a quorum. It is checked only if the request asks for it.
+    /// Whether the responding host is the Raft leader and has a quorum. It is checked only if the
+    /// request asks for it.
     pub(crate) has_quorum: bool,
 }
 
@@ -60,7 +63,8 @@ pub(crate) struct LocalStatus {
     boot_epoch: u64,
     grants: Rc<GrantStore>,
     pub(crate) view: RefCell<View>,
-    /// The manager address from the latest announcement of a cluster recovery, until the next reconciliation takes it.
+    /// The manager address from the latest announcement of a cluster recovery, until the next
+    /// reconciliation takes it.
     pub(crate) announced_manager: Cell<Option<SocketAddr>>,
 }
 
@@ -92,7 +96,8 @@ pub(crate) struct MemberRpc {
 }
 
 impl MemberRpc {
-    /// The TLS client configuration that accepts only the certificate of `host`, or that of any manager if `host` is `None`.
+    /// The TLS client configuration that accepts only the certificate of `host`, or that of any
+    /// manager if `host` is `None`.
     pub(crate) fn tls_for(&self, host: Option<HostId>) -> Result<Arc<ClientConfig>, rustls::Error> {
         self.tls.client(Arc::new(CaVerifier { trust: self.trust.clone(), host }))
     }

@@ -78,9 +78,11 @@ pub enum AdminCommand {
     Found(NodeInfo),
     /// Joins a cluster through one of these managers.
     Join(NodeInfo, Token, Vec<Seed>),
-    /// Leaves the cluster. If the flag is true, the host leaves even if the managers refuse or do not respond.
+    /// Leaves the cluster. If the flag is true, the host leaves even if the managers refuse or do
+    /// not respond.
     Leave(bool),
-    /// Returns the join token of a role. If the flag is true, the token is first rotated, which revokes the old one.
+    /// Returns the join token of a role. If the flag is true, the token is first rotated, which
+    /// revokes the old one.
     Token(Role, bool),
     /// Promotes or demotes the named host.
     Appoint(String, Role),
@@ -161,7 +163,8 @@ pub enum ClusterEvent {
     Said(HostId, records::RemoteRecords),
     /// A change of another host's liveness.
     Liveness(HostId, Liveness),
-    /// The number of gossip datagrams that failed authentication or were ignored since this host joined.
+    /// The number of gossip datagrams that failed authentication or were ignored since this host
+    /// joined.
     Refused(u64),
 }
 
@@ -175,7 +178,8 @@ enum Request {
     Publish(#[debug(skip)] records::LocalRecords),
 }
 
-/// The control thread's handle of the cluster thread. Dropping it ends the thread; the host stays a member.
+/// The control thread's handle of the cluster thread. Dropping it ends the thread; the host stays a
+/// member.
 #[derive(Debug)]
 pub struct Thread {
     service_thread: ServiceThread<Request>,
@@ -185,7 +189,8 @@ pub struct Thread {
     kept_gossip: Option<Arc<GossipThread>>,
 }
 
-/// A started thread's handle, the channel for its events, and the stored view if this host is a member.
+/// A started thread's handle, the channel for its events, and the stored view if this host is a
+/// member.
 type Started = (Thread, UnboundedReceiver<ClusterEvent>, Option<View>);
 
 impl Thread {
@@ -196,7 +201,8 @@ impl Thread {
         Self::start_with(identity, directory, GossipHandoff::default())
     }
 
-    /// Like [`Thread::start`], but leaves the gossip port to an earlier thread until [`Thread::start_gossip`].
+    /// Like [`Thread::start`], but leaves the gossip port to an earlier thread until
+    /// [`Thread::start_gossip`].
     pub fn start_without_gossip(identity: Identity, directory: PathBuf) -> Result<Started, Error> {
         let gossip = GossipHandoff { is_deferred: true.into(), ..GossipHandoff::default() };
         Self::start_with(identity, directory, gossip)
@@ -213,7 +219,8 @@ impl Thread {
         let mut credentials = NodeCredentials::load(&directory).map_err(system_error)?;
         if let Some(credentials) = &mut credentials {
             credentials.boot_epoch = boot_epoch_after(credentials.boot_epoch);
-            // The restart counter is stored before other hosts see it. If that fails, the clock alone makes the next one higher.
+            // The restart counter is stored before other hosts see it. If that fails, the clock
+            // alone makes the next one higher.
             if let Err(error) = credentials.store(&directory) {
                 tracing::warn!(%error, "cannot store the new boot epoch yet");
             }
@@ -244,7 +251,8 @@ impl Thread {
                         }
                     }
                 };
-                // When the request channel closes, the event loop is cancelled wherever it is waiting.
+                // When the request channel closes, the event loop is cancelled wherever it is
+                // waiting.
                 tokio::select! {
                     () = event_loop.run(credentials, queued) => {}
                     () = forward_requests => {}
@@ -267,7 +275,8 @@ impl Thread {
         self.kept_gossip = None;
     }
 
-    /// Ends the thread, but goes on answering other hosts' probes until [`Thread::end`], so that they do not declare this host dead.
+    /// Ends the thread, but goes on answering other hosts' probes until [`Thread::end`], so that
+    /// they do not declare this host dead.
     pub fn end_except_gossip(&mut self) {
         self.kept_gossip = self.gossip.borrow().upgrade();
         self.service_thread.end();
@@ -291,8 +300,8 @@ impl Thread {
         })
     }
 
-    /// Sends an allocation request to the managers. A grant is in [`Self::held`] before its result is
-    /// delivered.
+    /// Sends an allocation request to the managers. A grant is in [`Self::held`] before its result
+    /// is delivered.
     pub fn ask(&self, request: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
         self.queue_job(async |event_loop, reply_to| match &event_loop.local_node {
             Some(member) => _ = member.alloc_requests.send((request, reply_to)),
@@ -304,7 +313,8 @@ impl Thread {
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
         self.queue_job::<()>(async |event_loop, _| {
             event_loop.set_node_info(info, seeds).await;
-            // The daemon calls this method every second, and it has just reconciled. Postponing the timer saves a second wake-up.
+            // The daemon calls this method every second, and it has just reconciled. Postponing the
+            // timer saves a second wake-up.
             if event_loop.local_node.is_some() {
                 event_loop.reconcile_at += RECONCILE_INTERVAL;
             }
@@ -321,7 +331,8 @@ impl Thread {
         self.service_thread.ask(Request::Publish(records));
     }
 
-    /// Queues a job for the cluster thread, and returns a channel for its result. The caller may drop the channel.
+    /// Queues a job for the cluster thread, and returns a channel for its result. The caller may
+    /// drop the channel.
     fn queue_job<T: Send + 'static>(
         &self,
         job: impl AsyncFnOnce(&mut EventLoop, oneshot::Sender<T>) + Send + 'static,
@@ -338,7 +349,8 @@ struct EventLoop {
     events: UnboundedSender<ClusterEvent>,
     local_node: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
-    /// The address of the original host, if this host was found to run with a copy of its state directory.
+    /// The address of the original host, if this host was found to run with a copy of its state
+    /// directory.
     clone_source: Option<SocketAddr>,
     reconcile_at: Instant,
 }
@@ -361,7 +373,8 @@ impl EventLoop {
                     delete_state(&self.resources.directory);
                     self.leave_as_duplicate(original).await;
                 }
-                // No view event is sent here, because the control thread received the stored view when it started this thread.
+                // No view event is sent here, because the control thread received the stored view
+                // when it started this thread.
                 None => self.resume_membership(credentials),
             }
         }
@@ -382,14 +395,16 @@ impl EventLoop {
         }
     }
 
-    /// Leaves the cluster after finding that the state directory is a copy. The managers are not told, since the original stays a member.
+    /// Leaves the cluster after finding that the state directory is a copy. The managers are not
+    /// told, since the original stays a member.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
         tracing::error!("this host has left its cluster: {}", clone_error_message(original));
         self.clone_source = Some(original);
         self.end_membership().await;
     }
 
-    /// Runs `work`, which sends admin requests to the managers, in a separate task, and sends its result to `reply_to`.
+    /// Runs `work`, which sends admin requests to the managers, in a separate task, and sends its
+    /// result to `reply_to`.
     fn spawn_admin_task<T: 'static, E: From<Error> + 'static>(
         &mut self,
         reply_to: oneshot::Sender<Result<T, E>>,
@@ -439,7 +454,8 @@ impl EventLoop {
         Ok(AdminReply::Done)
     }
 
-    /// Outside a cluster, deletes stored address and port grants. They remain if a power loss interrupted leaving the cluster.
+    /// Outside a cluster, deletes stored address and port grants. They remain if a power loss
+    /// interrupted leaving the cluster.
     fn clear_stale_grants(&self) -> Result<(), Error> {
         if self.local_node.is_some() {
             return Ok(());
@@ -477,14 +493,16 @@ impl EventLoop {
         }
     }
 
-    /// Applies a change to the local node, if there is one, and logs a failure to update the record sync tasks.
+    /// Applies a change to the local node, if there is one, and logs a failure to update the record
+    /// sync tasks.
     fn update_node(&mut self, change: impl FnOnce(&mut LocalNode) -> Result<(), Error>) {
         if let Some(Err(error)) = self.local_node.as_mut().map(change) {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
     }
 
-    /// Sends the current cluster view again, so that the control thread reconciles its objects with the view and the grants.
+    /// Sends the current cluster view again, so that the control thread reconciles its objects with
+    /// the view and the grants.
     fn emit_view_again(&self) {
         if let Some(member) = &self.local_node {
             self.emit(ClusterEvent::Cluster(member.credentials.view.clone()));
@@ -492,7 +510,8 @@ impl EventLoop {
     }
 
     async fn end_membership(&mut self) {
-        // The grants are cleared, because the managers may give them to other hosts before this host joins again.
+        // The grants are cleared, because the managers may give them to other hosts before this
+        // host joins again.
         if let Err(error) = self.resources.grants.update(|held| *held = HeldGrants::default()) {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }

@@ -20,11 +20,13 @@ use crate::{HostId, Role};
 
 /// The validity period of a host certificate.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
-/// The clock skew that is tolerated: a new certificate is accepted by hosts whose clocks are up to this far behind.
+/// The clock skew that is tolerated: a new certificate is accepted by hosts whose clocks are up to
+/// this far behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 const SAN_DOMAIN: &str = "heddle";
 const EPOCH_SUFFIX: &str = ".epoch.heddle";
-/// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key (RFC 5480, 2).
+/// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key
+/// (RFC 5480, 2).
 const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -71,7 +73,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Describes why the certificate of `owner` was rejected. For a validity error, the message names a wrong clock as a possible cause.
+    /// Describes why the certificate of `owner` was rejected. For a validity error, the message
+    /// names a wrong clock as a possible cause.
     pub(crate) fn describe_rejection(&self, owner: &str) -> String {
         let hours_between =
             |from: &UnixTime, to: &UnixTime| to.as_secs().abs_diff(from.as_secs()) / 3_600;
@@ -108,7 +111,8 @@ impl Authority {
         self.issue_for_epoch(Epoch::default(), peer_cert, claims, now)
     }
 
-    /// Issues a host certificate for a recovery epoch, whose number is encoded as a second DNS name.
+    /// Issues a host certificate for a recovery epoch, whose number is encoded as a second DNS
+    /// name.
     pub(crate) fn issue_for_epoch(
         &self,
         Epoch(epoch): Epoch,
@@ -154,7 +158,8 @@ impl HostClaims {
 
 /// When a certificate was issued, in Unix time by the issuer's clock; `None` if it cannot be read.
 pub fn issued(peer_cert: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
-    // `webpki` has no accessor for the validity dates, so verifying at time zero provokes an error that contains the start date.
+    // `webpki` has no accessor for the validity dates, so verifying at time zero provokes an error
+    // that contains the start date.
     match HostClaims::of(peer_cert, authority, Duration::ZERO) {
         Err(Error::Foreign(webpki::Error::CertNotValidYet { not_before, .. })) => {
             Some(Duration::from_secs(not_before.as_secs()) + MAX_CLOCK_SKEW)
@@ -163,7 +168,8 @@ pub fn issued(peer_cert: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
     }
 }
 
-/// The recovery epoch in a certificate, which is not verified here. Certificates of earlier releases have none, which means epoch 0.
+/// The recovery epoch in a certificate, which is not verified here. Certificates of earlier
+/// releases have none, which means epoch 0.
 pub(crate) fn epoch_of(peer_cert: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
     let certificate = EndEntityCert::try_from(peer_cert).ok();

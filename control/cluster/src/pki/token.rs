@@ -1,8 +1,8 @@
 //! The join token: the fingerprint of the cluster's CA certificate, and a secret.
 //!
-//! The token for a swarm node has the secret `MAC-SWARM-NODE`, where the MAC of the two IDs is keyed with
-//! the secret of the node's role. A host that joins with it is bound to that node, whatever name and
-//! address it reports. It cannot derive any other token.
+//! The token for a swarm node has the secret `MAC-SWARM-NODE`, where the MAC of the two IDs is
+//! keyed with the secret of the node's role. A host that joins with it is bound to that node,
+//! whatever name and address it reports. It cannot derive any other token.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +22,8 @@ const SECRET_DIGITS: usize = 32;
 /// A join token. Its secret determines the role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The fingerprint of the CA's certificate, which authenticates the cluster to the joining host.
+    /// The fingerprint of the CA's certificate, which authenticates the cluster to the joining
+    /// host.
     pub authority: Fingerprint,
     /// The secret that authenticates the joining host to the cluster.
     pub secret: SecretString,
@@ -34,7 +35,8 @@ pub struct Token {
 pub struct BadToken;
 
 impl Token {
-    /// Derives a join token that is valid only for this Docker swarm node, with the same role. The node's IDs must be alphanumeric.
+    /// Derives a join token that is valid only for this Docker swarm node, with the same role. The
+    /// node's IDs must be alphanumeric.
     pub fn for_node(&self, node: &SwarmObject) -> Result<Self, BadToken> {
         let secret = node_secret(&self.secret, node);
         let is_valid = swarm_node_of(&secret).as_ref() == Some(node);

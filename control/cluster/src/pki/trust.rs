@@ -1,7 +1,7 @@
 //! Authentication of other hosts, shared by TLS and by signed records.
 //!
-//! A host presents its cluster certificate, the CA's certificate and its self-signed identity. It is
-//! accepted if the cluster certificate is valid, or else if the member table has the identity's
+//! A host presents its cluster certificate, the CA's certificate and its self-signed identity. It
+//! is accepted if the cluster certificate is valid, or else if the member table has the identity's
 //! fingerprint and both certificates are for the same key. Members therefore keep talking to each
 //! other with expired certificates, with wrong clocks and during a CA rotation.
 
@@ -29,7 +29,8 @@ struct Anchors {
     members: BTreeMap<[u8; 32], HostClaims>,
     /// The highest recovery epoch of this host and of all hosts that it has authenticated.
     epoch: Epoch,
-    /// Whether a manager has presented a different CA certificate since this host last renewed its own certificate.
+    /// Whether a manager has presented a different CA certificate since this host last renewed its
+    /// own certificate.
     has_seen_other_authority: bool,
 }
 
@@ -48,8 +49,9 @@ impl From<CertificateDer<'static>> for ClusterTrust {
 }
 
 impl ClusterTrust {
-    /// Authenticates the owner of `leaf`, which was presented with `chain`, and records its recovery epoch. If neither the
-    /// CA nor the member table accepts the certificate, the CA's verification error is returned.
+    /// Authenticates the owner of `leaf`, which was presented with `chain`, and records its
+    /// recovery epoch. If neither the CA nor the member table accepts the certificate, the CA's
+    /// verification error is returned.
     pub(crate) fn authenticate(
         &self,
         leaf: &CertificateDer<'_>,
@@ -63,8 +65,8 @@ impl ClusterTrust {
             Err(error) => {
                 let claims = anchors.member_claims(leaf, chain).ok_or(error)?;
                 if claims.role == Role::Worker {
-                    // The epoch in an unverified worker certificate is capped. Otherwise a worker could fake a recovery and so demote the
-                    // managers.
+                    // The epoch in an unverified worker certificate is capped. Otherwise a worker
+                    // could fake a recovery and so demote the managers.
                     epoch = epoch.min(anchors.epoch);
                 } else if let [authority, _] = chain {
                     anchors.has_seen_other_authority |= *authority != anchors.ca_cert;
@@ -76,7 +78,8 @@ impl ClusterTrust {
         Ok(Authenticated { claims, epoch })
     }
 
-    /// Authenticates a cluster certificate in PEM, optionally followed by the host's self-signed identity certificate.
+    /// Authenticates a cluster certificate in PEM, optionally followed by the host's self-signed
+    /// identity certificate.
     pub(crate) fn authenticate_pem(&self, chain: &str, now: Duration) -> Result<HostClaims, Error> {
         let identity_cert = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
         Ok(self.authenticate(&der(chain)?, identity_cert.as_slice(), now)?.claims)
@@ -117,7 +120,8 @@ impl ClusterTrust {
 }
 
 impl Anchors {
-    /// Looks up the member whose identity certificate is last in `chain`. `None` unless that certificate has the same public key as `leaf`.
+    /// Looks up the member whose identity certificate is last in `chain`. `None` unless that
+    /// certificate has the same public key as `leaf`.
     fn member_claims(
         &self,
         leaf: &CertificateDer<'_>,

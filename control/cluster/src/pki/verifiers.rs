@@ -15,7 +15,8 @@ use super::certificate::{self, HostClaims};
 use super::trust::{Authenticated, ClusterTrust};
 use crate::{HostId, Role};
 
-/// A TLS verifier that accepts only the certificate of `host` or, if that is `None`, of any manager of the newest recovery epoch.
+/// A TLS verifier that accepts only the certificate of `host` or, if that is `None`, of any manager
+/// of the newest recovery epoch.
 #[derive(Debug)]
 pub(crate) struct CaVerifier {
     pub(crate) trust: ClusterTrust,

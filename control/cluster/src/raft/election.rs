@@ -1,10 +1,10 @@
 //! Heartbeats and the start of elections.
 //!
-//! openraft's own timers add its leader lease to the election timeout, and tie the heartbeat interval
-//! to the timeout of a disk write, so they are not used. A follower that gets no heartbeat first sends
-//! the other voters a pre-vote (D. Ongaro, Consensus: bridging theory and practice, 2014, 9.6). It
-//! starts an election if a majority agrees and the leader does not object, so a slow or isolated
-//! follower disrupts nothing.
+//! openraft's own timers add its leader lease to the election timeout, and tie the heartbeat
+//! interval to the timeout of a disk write, so they are not used. A follower that gets no heartbeat
+//! first sends the other voters a pre-vote (D. Ongaro, Consensus: bridging theory and practice,
+//! 2014, 9.6). It starts an election if a majority agrees and the leader does not object, so a slow
+//! or isolated follower disrupts nothing.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,17 +21,19 @@ use super::transport::{PRE_VOTE_PATH, RaftLink};
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
-/// The leader's heartbeat interval. It is long, because heartbeats are most of an idle leader's extra CPU time.
+/// The leader's heartbeat interval. It is long, because heartbeats are most of an idle leader's
+/// extra CPU time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The range of the random delay before a pre-vote, counted from the end of the leader's lease or from the previous pre-vote.
+/// The range of the random delay before a pre-vote, counted from the end of the leader's lease or
+/// from the previous pre-vote.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 const LEADER_VETO_TIMEOUT: Duration = Duration::from_millis(300);
-/// After this long without a heartbeat, a follower starts an election without a pre-vote, since managers of the first release lack
-/// pre-votes.
+/// After this long without a heartbeat, a follower starts an election without a pre-vote, since
+/// managers of the first release lack pre-votes.
 const FORCED_ELECTION_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
-/// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a boolean, or null if its
-/// Raft has failed.
+/// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a
+/// boolean, or null if its Raft has failed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVote {
     last_log: Option<LogId>,
@@ -53,7 +55,8 @@ impl Manager {
                 self.send_heartbeats().await;
                 Duration::ZERO
             } else if heartbeat_age <= LEADER_LEASE {
-                // While there is no leader the sleep is capped, so that this manager sends its first heartbeat in time if it is elected.
+                // While there is no leader the sleep is capped, so that this manager sends its
+                // first heartbeat in time if it is elected.
                 let lease_left = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { lease_left } else { lease_left.min(RPC_TIMEOUT) }
             } else {
@@ -71,8 +74,8 @@ impl Manager {
         }
     }
 
-    /// Sends heartbeats until this manager is no longer the leader. It reads openraft's metrics, which is cheaper than
-    /// querying its state.
+    /// Sends heartbeats until this manager is no longer the leader. It reads openraft's metrics,
+    /// which is cheaper than querying its state.
     async fn send_heartbeats(&self) {
         while self.raft.trigger().heartbeat().await.is_ok() {
             sleep(self.time_to_next_tick(HEARTBEAT_INTERVAL)).await;
@@ -82,13 +85,15 @@ impl Manager {
         }
     }
 
-    /// Whether this manager would vote for `candidate`. `None` if Raft has failed here, so that a failed leader cannot veto an election.
+    /// Whether this manager would vote for `candidate`. `None` if Raft has failed here, so that a
+    /// failed leader cannot veto an election.
     pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
         let Leadership { is_leader, heartbeat_age, .. } = self.leadership().await?;
         Some(!is_leader && heartbeat_age > LEADER_LEASE && candidate.last_log >= self.last_log_id())
     }
 
-    /// Runs a Raft pre-vote. Returns true if this manager is a voter, a majority would vote for it, and `leader` does not vote no.
+    /// Runs a Raft pre-vote. Returns true if this manager is a voter, a majority would vote for it,
+    /// and `leader` does not vote no.
     async fn pre_vote<L: RaftLink>(
         &self,
         leader: Option<HostId>,

@@ -1,5 +1,5 @@
-//! The Raft log store of a manager: its vote, its log, the commit index and the latest Raft snapshot, in redb.
-//! Everything is on disk before it is acknowledged.
+//! The Raft log store of a manager: its vote, its log, the commit index and the latest Raft
+//! snapshot, in redb. Everything is on disk before it is acknowledged.
 //!
 //! Reads are served from a copy in memory: snapshots keep the log short, in entries and in bytes.
 
@@ -41,8 +41,8 @@ const SNAPSHOT_KEY: &str = "snapshot";
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of redb's page cache. It is small, because log reads are served from a copy in memory.
 const CACHE_BYTES: usize = 1 << 20;
-/// The size limit of the entries in one request to a follower, unless a single entry is larger. A link of 1 Mbit/s carries that within the
-/// request's timeout.
+/// The size limit of the entries in one request to a follower, unless a single entry is larger. A
+/// link of 1 Mbit/s carries that within the request's timeout.
 const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Why the Raft log store cannot be read or written.
@@ -94,7 +94,8 @@ pub struct Snapshot {
 impl LogStore {
     /// Opens the log store in a file, and creates the file if necessary.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        // The file is readable only by its owner, because the log contains the CA's key and the join secrets.
+        // The file is readable only by its owner, because the log contains the CA's key and the
+        // join secrets.
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(redb::Error::from)?;
@@ -165,7 +166,8 @@ impl LogStore {
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
-        // Skips entries with a lower log ID than the snapshot's: they are left over from a log that a snapshot from the leader replaced.
+        // Skips entries with a lower log ID than the snapshot's: they are left over from a log that
+        // a snapshot from the leader replaced.
         let newer_entries =
             entries.map(|(_, cached)| &cached.entry).filter(|entry| Some(entry.log_id) > snapshot);
         newer_entries.cloned().collect()
@@ -184,8 +186,8 @@ impl LogStore {
             .is_some_and(|set| set.voter_ids().eq([host]))
     }
 
-    /// Makes a restarted leader stand for election again. Otherwise openraft would resume the old term and, if the log was rolled back,
-    /// write new entries under the log IDs of committed ones.
+    /// Makes a restarted leader stand for election again. Otherwise openraft would resume the old
+    /// term and, if the log was rolled back, write new entries under the log IDs of committed ones.
     pub(crate) fn reset_leader_vote(&self, host: HostId) -> Result<(), Error> {
         match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
@@ -195,7 +197,8 @@ impl LogStore {
         }
     }
 
-    /// Initializes an empty log so that its first entry follows `last`, the last log ID of the snapshot.
+    /// Initializes an empty log so that its first entry follows `last`, the last log ID of the
+    /// snapshot.
     pub(crate) fn set_log_start(&self, last: LogId) -> Result<(), Error> {
         self.0.put(VOTE_KEY, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
         self.0.put(PURGED_KEY, &last)?;
@@ -300,7 +303,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         Ok(self.0.read(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?)
     }
 
-    /// The commit index is stored, because the in-memory state machine would otherwise restart from the last snapshot.
+    /// The commit index is stored, because the in-memory state machine would otherwise restart from
+    /// the last snapshot.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         Ok(self.0.put(COMMITTED_KEY, &committed).map_err(|error| StorageIOError::write(&error))?)
     }
@@ -344,8 +348,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
-        // The purge waits until a snapshot that covers these entries is stored, which another task may be about to do. Purging first would
-        // lose the state in a crash.
+        // The purge waits until a snapshot that covers these entries is stored, which another task
+        // may be about to do. Purging first would lose the state in a crash.
         let covers_purge = |snapshot: &Option<Rc<Snapshot>>| {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };

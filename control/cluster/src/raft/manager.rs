@@ -31,9 +31,11 @@ use crate::state::{Command, RaftOperation, Reply};
 
 pub(crate) const FILE_NAME: &str = "managers.redb";
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
-/// A log of this size is replaced by a snapshot, however few entries it has. An eighth is retained for lagging followers.
+/// A log of this size is replaced by a snapshot, however few entries it has. An eighth is retained
+/// for lagging followers.
 pub(super) const MAX_LOG_BYTES: usize = 8 << 20;
-/// A leader with a log of this size accepts no commands. Without a quorum, its entries cannot be replaced by a snapshot.
+/// A leader with a log of this size accepts no commands. Without a quorum, its entries cannot be
+/// replaced by a snapshot.
 const MAX_BACKLOG_BYTES: usize = 4 * MAX_LOG_BYTES;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -119,7 +121,8 @@ impl Manager {
         }
     }
 
-    /// Confirms leadership and waits until all committed entries are applied, for a linearizable read.
+    /// Confirms leadership and waits until all committed entries are applied, for a linearizable
+    /// read.
     pub(crate) async fn ensure_linearizable(&self) -> Result<(), RpcError> {
         match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
             Ok(Ok(_)) => Ok(()),
@@ -130,8 +133,9 @@ impl Manager {
         }
     }
 
-    /// Ensures that this manager is the leader, and has applied the entries of all earlier leaders. Unlike
-    /// [`Self::ensure_linearizable`], it usually asks no other manager, so it suits a read that is followed by a proposal.
+    /// Ensures that this manager is the leader, and has applied the entries of all earlier leaders.
+    /// Unlike [`Self::ensure_linearizable`], it usually asks no other manager, so it suits a read
+    /// that is followed by a proposal.
     pub(crate) async fn ensure_caught_up(&self) -> Result<(), RpcError> {
         let RaftMetrics { state, last_applied, current_term, .. } = *self.raft.metrics().borrow();
         if state.is_leader() && last_applied.is_some_and(|last| last.leader_id.term == current_term)
@@ -141,7 +145,8 @@ impl Manager {
         self.ensure_linearizable().await
     }
 
-    /// Commits an operation through Raft. It is refused if any member's protocol version is too old for it.
+    /// Commits an operation through Raft. It is refused if any member's protocol version is too old
+    /// for it.
     pub(crate) async fn propose(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
         let outdated_member =
             || self.machine.state().roster.lacks(required_version(&operation)).cloned();
@@ -186,15 +191,17 @@ impl Manager {
         loop {
             let has_snapshot = self.machine.is_kept();
             if !has_snapshot && self.machine.state().roster.authority().is_some() {
-                // An early snapshot makes the CA available right after a restart, so that this manager can renew its own expired
-                // certificate.
+                // An early snapshot makes the CA available right after a restart, so that this
+                // manager can renew its own expired certificate.
                 let _ = self.raft.trigger().snapshot().await;
             }
             let is_membership_final = self.advance_membership().await;
-            // openraft's periodic tick is enabled only during membership changes: a leader that has removed itself needs it to step down.
+            // openraft's periodic tick is enabled only during membership changes: a leader that has
+            // removed itself needs it to step down.
             self.raft.runtime_config().tick(!is_membership_final);
             if is_membership_final && has_snapshot {
-                // Waits for a change of the cluster view or the Raft role. Errors are ignored: they only mean that Raft has stopped.
+                // Waits for a change of the cluster view or the Raft role. Errors are ignored: they
+                // only mean that Raft has stopped.
                 tokio::select! {
                     biased;
                     _ = views.changed() => {}
@@ -214,8 +221,8 @@ impl Manager {
         }
     }
 
-    /// Takes a snapshot, and purges the entries in it except for the log's last `retained_bytes`. Errors are ignored: Raft has then
-    /// stopped, or the caller finds the log unchanged.
+    /// Takes a snapshot, and purges the entries in it except for the log's last `retained_bytes`.
+    /// Errors are ignored: Raft has then stopped, or the caller finds the log unchanged.
     pub(super) async fn compact_log(&self, retained_bytes: usize) {
         let applied = self.raft.metrics().borrow().last_applied;
         let is_covered =
@@ -247,7 +254,8 @@ impl Manager {
         period.saturating_sub(Duration::from_nanos(u64::try_from(offset_ns).unwrap_or_default()))
     }
 
-    /// Commits the next step of the gossip key rotation. `force` requests a new key ahead of schedule.
+    /// Commits the next step of the gossip key rotation. `force` requests a new key ahead of
+    /// schedule.
     pub(crate) async fn rotate_gossip_keys(&self, force: bool) -> Result<Reply, RpcError> {
         let secret = SecretString::random::<32>();
         #[cfg(feature = "next")]
@@ -257,7 +265,8 @@ impl Manager {
         self.propose(RaftOperation::Turn { secret, is_wished: force }).await
     }
 
-    /// Makes the next pending change to the Raft voters and learners. Returns whether this manager has no change left to make.
+    /// Makes the next pending change to the Raft voters and learners. Returns whether this manager
+    /// has no change left to make.
     async fn advance_membership(&self) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         if metrics.current_leader != Some(self.host_id) {
@@ -265,7 +274,8 @@ impl Manager {
         }
         let state = || self.machine.state();
         let membership = metrics.membership_config.membership();
-        // A leader that is no longer in the Raft membership only has to wait until it steps down, at openraft's next tick.
+        // A leader that is no longer in the Raft membership only has to wait until it steps down,
+        // at openraft's next tick.
         if state().roster.members().is_empty() || membership.get_node(&self.host_id).is_none() {
             return false;
         }
@@ -276,7 +286,8 @@ impl Manager {
         let stale_node =
             desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
         if let Some((host, node)) = stale_node {
-            // `SetNodes` adds a new manager as a learner, or updates the address of an existing voter or learner.
+            // `SetNodes` adds a new manager as a learner, or updates the address of an existing
+            // voter or learner.
             self.change_membership(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
             return false;
         }
@@ -289,7 +300,8 @@ impl Manager {
         };
         let new_voters = desired.keys().filter(|&host| voters.contains(host) || is_caught_up(host));
         let new_voters = match &membership.get_joint_config()[..] {
-            // A pending joint-consensus change is completed first, because starting another could remove this leader midway.
+            // A pending joint-consensus change is completed first, because starting another could
+            // remove this leader midway.
             [_, next] => next.clone(),
             _ => new_voters.copied().collect(),
         };

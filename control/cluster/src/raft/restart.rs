@@ -1,4 +1,5 @@
-//! Offline access to a Raft log for disaster recovery: replays it into the replicated state, and writes the log of a new epoch.
+//! Offline access to a Raft log for disaster recovery: replays it into the replicated state, and
+//! writes the log of a new epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +16,8 @@ use super::view::{Revision, View};
 use crate::HostId;
 use crate::state::State;
 
-/// Replays a Raft log into its state. Entries not known to be committed are included, because the lost managers may have committed them.
+/// Replays a Raft log into its state. Entries not known to be committed are included, because the
+/// lost managers may have committed them.
 pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     let mut machine = StateMachine::new(log.clone())?;
     let last_applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -24,7 +26,8 @@ pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     Ok(machine.state().clone())
 }
 
-/// Initializes an empty Raft log with the recovered state, and with `host` as the only voter. Returns that host's cluster view.
+/// Initializes an empty Raft log with the recovered state, and with `host` as the only voter.
+/// Returns that host's cluster view.
 pub(crate) async fn init_recovered_log(
     log: &LogStore,
     state: &State,

@@ -10,7 +10,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::manager::FILE_NAME;
 use crate::epoch::Epoch;
 
-/// Renames the log, if there is one, after the `epoch` that supersedes it. Raft must not be running.
+/// Renames the log, if there is one, after the `epoch` that supersedes it. Raft must not be
+/// running.
 pub(crate) fn set_aside(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match keep(directory, FILE_NAME, epoch) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -18,10 +19,12 @@ pub(crate) fn set_aside(directory: &Path, epoch: Epoch) -> io::Result<()> {
     }
 }
 
-/// Makes the file `staged` the log of `epoch`, and sets the old log aside. Raft must not be running.
+/// Makes the file `staged` the log of `epoch`, and sets the old log aside. Raft must not be
+/// running.
 pub(crate) fn replace_log(directory: &Path, staged: &str, epoch: Epoch) -> io::Result<()> {
     let [new, current] = [staged, FILE_NAME].map(|name| directory.join(name));
-    // An exchange leaves a log in place at every moment. It fails without an old log, and on some file systems.
+    // An exchange leaves a log in place at every moment. It fails without an old log, and on some
+    // file systems.
     if renameat_with(CWD, &new, CWD, &current, RenameFlags::EXCHANGE).is_ok() {
         return keep(directory, staged, epoch);
     }

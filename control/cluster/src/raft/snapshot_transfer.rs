@@ -22,7 +22,8 @@ pub(super) const SNAPSHOT_PATH: &str = "/v1/managers/snapshot";
 pub(super) const CHUNK_PATH: &str = "/v1/managers/snapshot-chunk";
 
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
-/// The largest snapshot that a manager accepts. It is above what the limits of the replicated state allow.
+/// The largest snapshot that a manager accepts. It is above what the limits of the replicated state
+/// allow.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
 /// A whole snapshot in one request.

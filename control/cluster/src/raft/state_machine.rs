@@ -23,7 +23,8 @@ type Membership = StoredMembership<HostId, BasicNode>;
 /// How many views are kept as bases for incremental updates.
 const MAX_RECENT_VIEWS: usize = 8;
 
-/// The Raft state machine, with the log store from which openraft rebuilds it after a restart. Clones share it.
+/// The Raft state machine, with the log store from which openraft rebuilds it after a restart.
+/// Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     applied: Rc<RefCell<AppliedState>>,
@@ -51,7 +52,8 @@ struct AppliedState {
 }
 
 impl StateMachine {
-    /// Creates the state machine from the latest snapshot in `log`, or with an empty state if there is none.
+    /// Creates the state machine from the latest snapshot in `log`, or with an empty state if there
+    /// is none.
     pub fn new(log: LogStore) -> Result<Self, Error> {
         let applied = log.snapshot().map(|snapshot| AppliedState::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
@@ -60,8 +62,8 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Whether a snapshot is stored. Without one, the state is empty after a restart until entries are
-    /// committed.
+    /// Whether a snapshot is stored. Without one, the state is empty after a restart until entries
+    /// are committed.
     pub fn is_kept(&self) -> bool {
         self.log.snapshot().is_some()
     }
@@ -154,7 +156,8 @@ impl StateMachine {
 }
 
 impl AppliedState {
-    /// The state revision, the log ID of the Raft membership, and the leader. If any of them changes, all hosts get a new view.
+    /// The state revision, the log ID of the Raft membership, and the leader. If any of them
+    /// changes, all hosts get a new view.
     fn view_inputs(&self) -> (u64, Option<LogId>, Option<HostId>) {
         let leader = self.last.map(|last| last.leader_id.node_id);
         (self.state.revision(), *self.membership.log_id(), leader)
@@ -198,7 +201,8 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                     Reply::Nothing
                 }
             };
-            // The view is compared after each entry, so that its revision does not depend on how entries are batched.
+            // The view is compared after each entry, so that its revision does not depend on how
+            // entries are batched.
             if applied.view_inputs() != old_inputs {
                 applied.state.view_revision = log_id.index;
             }
@@ -303,7 +307,8 @@ mod tests {
         });
     }
 
-    /// Long-polls as `host` until it knows all its peers, and returns the size of each update in bytes.
+    /// Long-polls as `host` until it knows all its peers, and returns the size of each update in
+    /// bytes.
     async fn update_sizes(machine: StateMachine, host: u16) -> Vec<usize> {
         let (mut view, mut sizes) = (View::default(), Vec::new());
         while view.present.iter().flatten().all(|(_, peers)| peers.len() < usize::from(HOSTS) - 1) {
@@ -314,7 +319,8 @@ mod tests {
         sizes
     }
 
-    /// This happens in practice when the first port is published, because all hosts then join the same network.
+    /// This happens in practice when the first port is published, because all hosts then join the
+    /// same network.
     #[test]
     fn cluster_state_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);

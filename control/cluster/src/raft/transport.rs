@@ -1,4 +1,5 @@
-//! The Raft transport: openraft's network traits over the cluster's RPC client, or over a simulated link.
+//! The Raft transport: openraft's network traits over the cluster's RPC client, or over a simulated
+//! link.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +24,8 @@ pub(crate) const APPEND_PATH: &str = "/v1/managers/append";
 pub(crate) const VOTE_PATH: &str = "/v1/managers/vote";
 pub(super) const PRE_VOTE_PATH: &str = "/v1/managers/pre-vote";
 
-/// The current address of each host. An address that a host has reported directly applies until the managers commit another.
+/// The current address of each host. An address that a host has reported directly applies until the
+/// managers commit another.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
 /// Carries RPCs to one other manager.

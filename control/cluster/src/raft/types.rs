@@ -40,13 +40,14 @@ pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// For this long after a heartbeat from the leader, a follower votes for no other manager.
 pub(super) const LEADER_LEASE: Duration = Duration::from_secs(2);
 
-/// The Raft configuration. A snapshot is taken every `entries` log entries, and `entries / 8` are retained for lagging followers.
+/// The Raft configuration. A snapshot is taken every `entries` log entries, and `entries / 8` are
+/// retained for lagging followers.
 pub fn config(entries: u64) -> Config {
     let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "heddle".to_owned(),
-        // The `election` module replaces openraft's timers. The three intervals below therefore only set the RPC timeout, the vote timeout
-        // and the leader lease.
+        // The `election` module replaces openraft's timers. The three intervals below therefore
+        // only set the RPC timeout, the vote timeout and the leader lease.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,

@@ -19,7 +19,8 @@ const RELAY_DEGREE: u64 = 4;
 /// 2⁶⁴ divided by the golden ratio. Its multiples spread consecutive host IDs evenly on the ring.
 const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Which records a sync request asks for: only the peer's own, or also those that it relays for other hosts.
+/// Which records a sync request asks for: only the peer's own, or also those that it relays for
+/// other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RecordScope {
@@ -53,7 +54,8 @@ pub(crate) fn sync_sources(
     sources
 }
 
-/// Chooses the relays that a host pulls from: its de Bruijn successors, and both ring neighbours so that at least two hosts pull from each.
+/// Chooses the relays that a host pulls from: its de Bruijn successors, and both ring neighbours so
+/// that at least two hosts pull from each.
 fn choose_relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     let ring: BTreeMap<_, _> = peers.iter().map(|host| (ring_position(*host), *host)).collect();
     let successor_of = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);
@@ -75,7 +77,8 @@ mod tests {
 
     use super::*;
 
-    /// The number of relay hops until a record from `origin` has reached all hosts, and the highest subscriber count of any host.
+    /// The number of relay hops until a record from `origin` has reached all hosts, and the highest
+    /// subscriber count of any host.
     fn hops_and_max_fanout(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
         let (mut subscribers, mut relays_by_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
         for &id in hosts {

@@ -35,9 +35,11 @@ pub(crate) use sync_session::{SyncTransport, sync_from};
 /// How many versions of a record set are remembered. A host that has none of them receives the
 /// whole set.
 const MAX_HISTORY_LEN: usize = 32;
-/// How long to keep a record set whose host is not known to be in the network. The managers may not have reported the host yet.
+/// How long to keep a record set whose host is not known to be in the network. The managers may not
+/// have reported the host yet.
 const INACTIVE_SET_TTL: Duration = Duration::from_secs(60);
-/// The minimum and maximum interval between full comparisons of record set versions with a peer. It grows with the network's size.
+/// The minimum and maximum interval between full comparisons of record set versions with a peer. It
+/// grows with the network's size.
 const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(600);
 /// The TCP keepalive time of a sync connection, whose requests may wait for minutes.
@@ -45,11 +47,12 @@ pub(crate) const SYNC_KEEPALIVE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SyncRequest {
-    /// The version of the responder's store that the requester has fully received. If `None`, the set versions in
-    /// `networks` are compared.
+    /// The version of the responder's store that the requester has fully received. If `None`, the
+    /// set versions in `networks` are compared.
     pub(crate) known: Option<SetVersion>,
     pub(crate) networks: BTreeMap<u32, NetworkQuery>,
-    /// How long to wait for a change. Earlier releases ignore it, and wait for [`ANTI_ENTROPY_INTERVAL`].
+    /// How long to wait for a change. Earlier releases ignore it, and wait for
+    /// [`ANTI_ENTROPY_INTERVAL`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wait: Option<Duration>,
 }
@@ -109,7 +112,8 @@ struct SyncScope {
     /// The other hosts in each network, once the managers have reported them.
     peers: Option<NetworkPeers>,
     epochs: MembershipEpochs,
-    /// The dead hosts. Their record sets are not relayed, because a newly started receiver could not tell that they are stale.
+    /// The dead hosts. Their record sets are not relayed, because a newly started receiver could
+    /// not tell that they are stale.
     dead_hosts: BTreeSet<HostId>,
 }
 
@@ -143,7 +147,8 @@ impl ReplicaStore {
         Self { trust, state: RefCell::new(state), decoded_cache, own_set_changed, any_set_changed }
     }
 
-    /// Publishes the local records. Returns the hosts whose record sets became valid or invalid because this host's networks changed.
+    /// Publishes the local records. Returns the hosts whose record sets became valid or invalid
+    /// because this host's networks changed.
     pub(crate) fn publish(&self, records: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
         let previous = std::mem::replace(&mut state.scope.local_records, records.into());
@@ -162,7 +167,8 @@ impl ReplicaStore {
         self.sign_local_sets();
     }
 
-    /// Sets the other hosts in this host's networks. Returns the hosts whose record sets became valid or invalid.
+    /// Sets the other hosts in this host's networks. Returns the hosts whose record sets became
+    /// valid or invalid.
     pub(crate) fn set_peers(
         &self,
         peers: Option<NetworkPeers>,
@@ -176,7 +182,8 @@ impl ReplicaStore {
         state.scope.epochs = epochs;
         let mut changed_hosts = state.update_active_sets();
         drop(state);
-        // Hosts with missing record sets are reported as changed too, because they may have left the networks in question.
+        // Hosts with missing record sets are reported as changed too, because they may have left
+        // the networks in question.
         for (host, _) in self.decoded_cache.borrow().iter().filter(|(_, set)| set.is_partial) {
             changed_hosts.insert(*host);
         }
@@ -191,7 +198,8 @@ impl ReplicaStore {
             scope.dead_hosts.insert(host);
         } else if scope.dead_hosts.remove(&host) {
             version.number += 1;
-            // The host's sets were not relayed while it was dead. Resetting their history makes the next responses carry them in full.
+            // The host's sets were not relayed while it was dead. Resetting their history makes the
+            // next responses carry them in full.
             for (_, stored) in sets.range_mut(set_ids_of(host)) {
                 stored.history = [(version.number, stored.set.version)].into();
             }
@@ -199,7 +207,8 @@ impl ReplicaStore {
         }
     }
 
-    /// The records in a host's currently valid record sets. Only records that changed since the last call are decoded.
+    /// The records in a host's currently valid record sets. Only records that changed since the
+    /// last call are decoded.
     pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
         let state = self.state.borrow();
         let mut decoded = self.decoded_cache.borrow_mut();
@@ -226,7 +235,8 @@ impl ReplicaStore {
         RemoteRecords { records, awaited, is_cut, hold: None }
     }
 
-    /// Answers a sync request as soon as this store has records that the requester lacks; `None` on timeout.
+    /// Answers a sync request as soon as this store has records that the requester lacks; `None` on
+    /// timeout.
     pub(crate) async fn long_poll(
         &self,
         requester: HostId,
@@ -236,7 +246,8 @@ impl ReplicaStore {
         let notifier = if is_relay { &self.any_set_changed } else { &self.own_set_changed };
         let wait_for_response = async {
             loop {
-                // The `Notified` future is created before the store is checked, so that no notification is missed.
+                // The `Notified` future is created before the store is checked, so that no
+                // notification is missed.
                 let notified = notifier.notified();
                 if let Some(response) = self.respond(requester, request) {
                     return response;
@@ -254,7 +265,8 @@ impl ReplicaStore {
         networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
-    /// The record set updates that a requester lacks, up to the size limit of one response; `None` if it is up to date.
+    /// The record set updates that a requester lacks, up to the size limit of one response; `None`
+    /// if it is up to date.
     pub(crate) fn respond(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
         let state = self.state.borrow();
         let local_host = state.scope.host;
@@ -312,7 +324,8 @@ impl ReplicaStore {
         let other_bytes: usize = if is_active {
             state.sets_of(source.host).map(other_set_bytes).sum()
         } else {
-            // All inactive sets, whose hosts are not known to be in their networks, together count against one per-host size limit.
+            // All inactive sets, whose hosts are not known to be in their networks, together count
+            // against one per-host size limit.
             state.sets.iter().filter(|(_, stored)| !stored.is_active).map(other_set_bytes).sum()
         };
         if other_bytes + set.size_bytes() > MAX_BYTES_PER_HOST {
@@ -353,16 +366,19 @@ impl SyncRequest {
 }
 
 impl SyncScope {
-    /// Whether a record set is valid: its host shares the network with this host, and has not left it since signing the set.
+    /// Whether a record set is valid: its host shares the network with this host, and has not left
+    /// it since signing the set.
     fn is_valid_set(&self, source: RecordSetId, epoch: u64) -> bool {
         self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
-    /// Whether both this host and `host` are in the network `vni`. Until the managers report the peers, `host` is assumed to be in it.
+    /// Whether both this host and `host` are in the network `vni`. Until the managers report the
+    /// peers, `host` is assumed to be in it.
     fn shares_network(&self, RecordSetId { host, vni }: RecordSetId) -> bool {
         let lists_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
-            // The managers have not listed this network yet, so any peer from another shared network is assumed to be in it.
+            // The managers have not listed this network yet, so any peer from another shared
+            // network is assumed to be in it.
             None => peers.values().any(|hosts| hosts.contains(&host)),
         };
         let is_member = host == self.host || self.peers.as_ref().is_none_or(lists_host);
@@ -385,7 +401,8 @@ impl StoreState {
         self.sets.range(set_ids_of(host))
     }
 
-    /// Recomputes which record sets are active (their host is in the network). Returns the remote hosts whose sets changed state.
+    /// Recomputes which record sets are active (their host is in the network). Returns the remote
+    /// hosts whose sets changed state.
     fn update_active_sets(&mut self) -> BTreeSet<HostId> {
         let next_number = self.version.number + 1;
         let mut changed_hosts = BTreeSet::new();
@@ -394,7 +411,8 @@ impl StoreState {
             if is_active != std::mem::replace(&mut stored.is_active, is_active) {
                 changed_hosts.insert(source.host);
                 stored.updated_at = Instant::now();
-                // The set was not relayed while it was inactive, so its version history starts again.
+                // The set was not relayed while it was inactive, so its version history starts
+                // again.
                 stored.history = [(next_number, stored.set.version)].into();
             }
             stored.is_retained()
@@ -407,7 +425,8 @@ impl StoreState {
         changed_hosts
     }
 
-    /// Signs the changed record sets of this host's current and recently left networks. Returns whether any set has changed.
+    /// Signs the changed record sets of this host's current and recently left networks. Returns
+    /// whether any set has changed.
     fn sign_local_sets(&mut self) -> Result<bool, SetError> {
         let host = self.scope.host;
         let empty_set = RecordSet::default();
@@ -428,7 +447,8 @@ impl StoreState {
         Ok(self.version == next_version)
     }
 
-    /// The unsigned changes of this host's records, by VNI. Networks without changes have an empty entry.
+    /// The unsigned changes of this host's records, by VNI. Networks without changes have an empty
+    /// entry.
     fn pending_changes(&self) -> Result<BTreeMap<u32, EncodedRecords>, SetError> {
         let LocalRecords { records, networks } = &*self.scope.local_records;
         let existing_vnis: BTreeSet<_> =
@@ -436,7 +456,8 @@ impl StoreState {
         let mut by_vni: BTreeMap<_, _> =
             networks.union(&existing_vnis).map(|vni| (*vni, EncodedRecords::new())).collect();
         let changes = records.changes(&self.signed_records);
-        // The record set of a newly joined network must also include the records that were published before the join.
+        // The record set of a newly joined network must also include the records that were
+        // published before the join.
         let has_new_network = !networks.is_subset(&existing_vnis);
         let pre_join_records = records
             .iter()
@@ -470,7 +491,8 @@ impl StoredSet {
         self.is_active || self.updated_at.elapsed() < INACTIVE_SET_TTL
     }
 
-    /// The version that this record set had when the store was at version `number`; `None` if the history is too short.
+    /// The version that this record set had when the store was at version `number`; `None` if the
+    /// history is too short.
     fn version_at(&self, number: u64) -> Option<SetVersion> {
         self.history.iter().find(|(since, _)| *since <= number).map(|(_, version)| *version)
     }

@@ -24,20 +24,24 @@ use crate::HostId;
 use crate::pki::certificate::{self, der};
 use crate::pki::trust::ClusterTrust;
 
-/// A set keeps up to this many tombstones, or as many as it has live records. Beyond that, the older half is dropped, and a peer that has
-/// missed one of those deletions receives the whole set.
+/// A set keeps up to this many tombstones, or as many as it has live records. Beyond that, the
+/// older half is dropped, and a peer that has missed one of those deletions receives the whole set.
 const MAX_TOMBSTONES: usize = 64;
-/// The minimum memory use of each parsed JSON value in a record, in bytes, regardless of the length of its text.
+/// The minimum memory use of each parsed JSON value in a record, in bytes, regardless of the length
+/// of its text.
 const JSON_VALUE_OVERHEAD: usize = 32;
 const LEAF_OVERHEAD_BYTES: usize = 256;
-/// A domain separator at the start of the signed data, so that it cannot be confused with a TLS signature (RFC 8446, 4.4.3).
+/// A domain separator at the start of the signed data, so that it cannot be confused with a TLS
+/// signature (RFC 8446, 4.4.3).
 const SIGNATURE_CONTEXT: &str = "heddle sheet";
 /// The key of the entry with the signer's certificate, in PEM.
 const CERTIFICATE_KEY: &str = "certificate";
-/// The key of the entry with the host's [membership epoch](crate::state::network_members::MembershipEpochs). It is absent for epoch zero.
+/// The key of the entry with the host's [membership
+/// epoch](crate::state::network_members::MembershipEpochs). It is absent for epoch zero.
 const MEMBERSHIP_EPOCH_KEY: &str = "stay";
 
-/// The version of a record set: its host's boot epoch (restart counter), and a sequence number that starts at zero at each boot.
+/// The version of a record set: its host's boot epoch (restart counter), and a sequence number that
+/// starts at zero at each boot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SetVersion {
     #[serde(rename = "start")]
@@ -55,9 +59,11 @@ pub(crate) struct RecordSetId {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecordSet {
     pub(crate) version: SetVersion,
-    /// The oldest version from which a delta can be built. Tombstones up to this version have been dropped.
+    /// The oldest version from which a delta can be built. Tombstones up to this version have been
+    /// dropped.
     oldest: u64,
-    /// The Merkle leaves, keyed by the first byte of the SHA-256 of their records' keys. No leaf is empty.
+    /// The Merkle leaves, keyed by the first byte of the SHA-256 of their records' keys. No leaf is
+    /// empty.
     leaves: Map<u8, Arc<Leaf>>,
     signature: Vec<u8>,
 }
@@ -149,7 +155,8 @@ impl RecordSet {
         if items.is_empty() {
             return Ok(None);
         }
-        // A set that starts empty may replace an earlier one that peers still hold, so they must get it in full instead of as a delta.
+        // A set that starts empty may replace an earlier one that peers still hold, so they must
+        // get it in full instead of as a delta.
         let oldest = if self.leaves.is_empty() { version.number } else { self.oldest };
         let mut new_set = Self { version, oldest, ..self.clone() };
         let changed_in = version.number;
@@ -168,7 +175,8 @@ impl RecordSet {
         Ok(Some(new_set))
     }
 
-    /// Builds the delta for a peer that has the `known` version. It is the whole set if that version is `None` or too old.
+    /// Builds the delta for a peer that has the `known` version. It is the whole set if that
+    /// version is `None` or too old.
     pub(crate) fn delta_since(&self, source: RecordSetId, known: Option<SetVersion>) -> SetDelta {
         let Self { version, oldest, ref signature, .. } = *self;
         let known =

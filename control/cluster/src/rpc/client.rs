@@ -41,7 +41,8 @@ impl RpcClient {
         Self { to, tls, connection: None, is_unused: false, keepalive: None, handshake_timeout }
     }
 
-    /// Enables TCP keepalive: probes start after `idle_time` without traffic, and the connection fails after twice that time.
+    /// Enables TCP keepalive: probes start after `idle_time` without traffic, and the connection
+    /// fails after twice that time.
     pub(crate) fn with_keepalive(self, idle_time: Duration) -> Self {
         Self { keepalive: Some(idle_time), ..self }
     }
@@ -59,15 +60,16 @@ impl RpcClient {
         self.connection = None;
     }
 
-    /// Opens the connection ahead of a request, so that the caller can tell a connect error from an error after the request was sent.
+    /// Opens the connection ahead of a request, so that the caller can tell a connect error from an
+    /// error after the request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
         self.connection = Some(self.connect_in_time().await?);
         self.is_unused = true;
         Ok(())
     }
 
-    /// Sends a request and waits for the response, without a timeout. Cancelling the future closes the
-    /// connection.
+    /// Sends a request and waits for the response, without a timeout. Cancelling the future closes
+    /// the connection.
     pub(crate) async fn call<T: DeserializeOwned>(
         &mut self,
         path: &str,
@@ -131,7 +133,8 @@ impl RpcClient {
     }
 }
 
-/// Enables TCP keepalive, to detect a peer that has lost its address or its power without closing the connection.
+/// Enables TCP keepalive, to detect a peer that has lost its address or its power without closing
+/// the connection.
 fn enable_keepalive(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, idle_time)?;

@@ -19,8 +19,8 @@ pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
 
-/// The TCP handshake timeout of a request's first attempts. It is short, so that an unreachable leader delays the request hardly longer
-/// than it takes to elect a new one.
+/// The TCP handshake timeout of a request's first attempts. It is short, so that an unreachable
+/// leader delays the request hardly longer than it takes to elect a new one.
 const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The client for requests to any manager. Clones share the addresses.
@@ -47,8 +47,9 @@ impl ManagerClient {
         Ok(try_each_manager(&self.addresses, attempt).await?.0)
     }
 
-    /// Like [`Self::call`], for a request that changes state. Also returns the responding manager's address. If the request may have been
-    /// applied despite an error, that error is [`RpcError::Uncertain`].
+    /// Like [`Self::call`], for a request that changes state. Also returns the responding manager's
+    /// address. If the request may have been applied despite an error, that error is
+    /// [`RpcError::Uncertain`].
     pub(crate) async fn call_mutating<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -59,7 +60,8 @@ impl ManagerClient {
         let attempt = async |to| {
             let mut client = self.client_for(to, started);
             client.open().await?;
-            // The flag is set before sending, because the overall timeout may cancel the call after the request has arrived.
+            // The flag is set before sending, because the overall timeout may cancel the call after
+            // the request has arrived.
             let had_arrived = may_have_arrived.replace(true);
             let response = client.call(path, body).await;
             let is_uncertain = response.as_ref().is_err_and(RpcError::may_have_arrived);
@@ -83,7 +85,8 @@ impl ManagerClient {
     }
 }
 
-/// Calls `attempt` for one manager after another, following redirects to the leader, until one responds or the timeout expires.
+/// Calls `attempt` for one manager after another, following redirects to the leader, until one
+/// responds or the timeout expires.
 pub(crate) async fn try_each_manager<T>(
     managers: &watch::Sender<Vec<SocketAddr>>,
     attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
@@ -101,8 +104,8 @@ pub(crate) async fn try_each_manager<T>(
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_transient() => {
-                    // A seed without a port is tried on two ports, one of which is closed. That connect error must not hide a certificate
-                    // error.
+                    // A seed without a port is tried on two ports, one of which is closed. That
+                    // connect error must not hide a certificate error.
                     let is_port_closed = matches!(failure, RpcError::Unreachable(..));
                     if is_port_closed || failure.is_cert_rejection() {
                         unusable.insert(to);

@@ -1,5 +1,5 @@
-//! RPC between cluster hosts: HTTP and JSON over mutual TLS. This file has the timeouts, size limits
-//! and errors that the client shares with the server, which is in `node`.
+//! RPC between cluster hosts: HTTP and JSON over mutual TLS. This file has the timeouts, size
+//! limits and errors that the client shares with the server, which is in `node`.
 
 mod client;
 pub(crate) mod failover;
@@ -20,18 +20,21 @@ pub(crate) use failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 pub(crate) const ALPN_PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The idle time before TCP keepalive probes start. The connection fails if they go unanswered for the same time again.
+/// The idle time before TCP keepalive probes start. The connection fails if they go unanswered for
+/// the same time again.
 pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(3);
 
 /// The memory limit for one host's records, which also bounds their size on the wire: some ten
 /// thousand endpoints.
 pub(crate) const MAX_BYTES_PER_HOST: usize = 32 << 20;
-/// The size limit of one page of a record sync response, unless a single record set is larger. Further sets follow in the next response.
+/// The size limit of one page of a record sync response, unless a single record set is larger.
+/// Further sets follow in the next response.
 pub(crate) const SYNC_PAGE_BYTES: usize = 4 << 20;
 /// The maximum size of a response, including overhead.
 pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_BYTES_PER_HOST + 2 * SYNC_PAGE_BYTES;
 
-/// The suffix of error messages for requests whose outcome is unknown, because the managers may still commit them.
+/// The suffix of error messages for requests whose outcome is unknown, because the managers may
+/// still commit them.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
 
 /// The JSON body of the response to an RPC, or the error to report instead.
@@ -77,7 +80,8 @@ impl RpcError {
         Self::Refused(reason.to_string())
     }
 
-    /// Whether this host rejected the peer's TLS certificate. Retrying with the same peer does not help.
+    /// Whether this host rejected the peer's TLS certificate. Retrying with the same peer does not
+    /// help.
     pub(crate) fn is_cert_rejection(&self) -> bool {
         matches!(self, Self::Worker(_) | Self::Untrusted(..))
     }

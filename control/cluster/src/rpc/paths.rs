@@ -12,7 +12,8 @@ pub(crate) const VIEW_PATH: &str = "/v1/view";
 /// Renews a host's certificate, with its current role: returns an `Admission`.
 pub(crate) const RENEW_PATH: &str = "/v1/renew";
 
-/// Changes the cluster's membership or settings: takes a `Change` and returns the affected `HostId`. A leaving host uses it too.
+/// Changes the cluster's membership or settings: takes a `Change` and returns the affected
+/// `HostId`. A leaving host uses it too.
 pub(crate) const CHANGE_PATH: &str = "/v1/change";
 
 /// Reports a member's own address and version: takes a `Member` and returns its `HostId`.
@@ -38,7 +39,8 @@ pub(crate) const STATUS_PATH: &str = "/v1/status";
 /// Returns a member's cached cluster `View`, for recovery from a lost quorum.
 pub(crate) const KNOWN_VIEW_PATH: &str = "/v1/recovery/view";
 
-/// Returns a member's networks, address blocks and ports as `MemberAllocations`, for recovery from a lost quorum.
+/// Returns a member's networks, address blocks and ports as `MemberAllocations`, for recovery from
+/// a lost quorum.
 pub(crate) const MEMBER_ALLOCATIONS_PATH: &str = "/v1/recovery/holdings";
 
 /// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on

@@ -16,7 +16,8 @@ const SECTOR_BYTES: usize = 512;
 /// The upper bound on the number of writes that still succeed once the disk starts to fill up.
 const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
-/// A simulated disk. It holds one large database file that is written in place, and a directory of small files.
+/// A simulated disk. It holds one large database file that is written in place, and a directory of
+/// small files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk(Arc<Mutex<DiskContent>>);
 
@@ -28,7 +29,8 @@ struct DiskContent {
     synced: Vec<u8>,
     unsynced_changes: Vec<Change>,
     small_files: SmallFiles,
-    /// The state of the directory before each of its unsynced changes. A power loss may revert to any of them.
+    /// The state of the directory before each of its unsynced changes. A power loss may revert to
+    /// any of them.
     dir_history: Vec<SmallFiles>,
     /// The number of writes until the disk is full, if it is filling up.
     writes_left: Option<u32>,
@@ -56,7 +58,8 @@ impl Change {
 }
 
 impl Disk {
-    /// Returns the disk as it is after a power loss: a random subset of the unsynced writes survives. The old handle no longer affects it.
+    /// Returns the disk as it is after a power loss: a random subset of the unsynced writes
+    /// survives. The old handle no longer affects it.
     pub(super) fn after_power_loss(&self) -> Self {
         let mut content = self.content();
         let mut file = std::mem::take(&mut content.synced);
@@ -72,7 +75,8 @@ impl Disk {
                 Change::Length(_) => {}
             }
         }
-        // Directory changes reach the disk in order, so a power loss leaves one of the earlier directory states.
+        // Directory changes reach the disk in order, so a power loss leaves one of the earlier
+        // directory states.
         let version = Random.gen_range(0..=content.dir_history.len());
         let small_files = content.dir_history.get(version).unwrap_or(&content.small_files).clone();
         Self::from_synced(file, small_files, content.writes_left)

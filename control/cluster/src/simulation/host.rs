@@ -124,13 +124,15 @@ impl Daemon {
         Self { host, store, grants: grants.watch(), requests: ops, ipam, releases, has_failed }
     }
 
-    /// Runs the workload. Returns true once the daemon has converged with the managers, and false after a failed disk write.
+    /// Runs the workload. Returns true once the daemon has converged with the managers, and false
+    /// after a failed disk write.
     async fn run_with_faults(self) -> bool {
         tokio::join!(self.run_workload(), self.maintain_pool());
         let Host { id, world, .. } = &self.host;
         let mut is_drained = false;
         while !self.has_failed.get() {
-            // Operations are applied in order, so the reply to this request proves that all earlier ones are complete.
+            // Operations are applied in order, so the reply to this request proves that all earlier
+            // ones are complete.
             is_drained = is_drained
                 || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
             if is_drained && world.grants_of(*id) == Some(sort_grants(self.grants.borrow().clone()))
@@ -155,7 +157,8 @@ impl Daemon {
         }
     }
 
-    /// Performs a random action: starts or stops a container, removes a network, or returns an allocation request for the caller to send.
+    /// Performs a random action: starts or stops a container, removes a network, or returns an
+    /// allocation request for the caller to send.
     async fn random_action(&self) -> Option<AllocRequest> {
         let name = NETWORKS.choose(&mut Random)?.to_string();
         let (protocol, service) = (6, "web".to_owned());
@@ -199,7 +202,8 @@ impl Daemon {
         }
         let networks = view.networks.into_iter().map(|network| (network.name.clone(), network));
         let latest = KnownNetworks { revision: view.revision, networks: networks.collect() };
-        // The VNI is not compared: a network that was recreated with the same name and subnets counts as unchanged.
+        // The VNI is not compared: a network that was recreated with the same name and subnets
+        // counts as unchanged.
         let is_deleted = |old: &&NetworkDefinition| {
             latest.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
         };
@@ -207,8 +211,8 @@ impl Daemon {
             cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
         if let Some(name) = deleted_nets.iter().find(|name| has_containers(&ipam, name)) {
-            // A lagging manager may report the network's removal but not yet its recreation. The real daemon also keeps a network that is
-            // in use.
+            // A lagging manager may report the network's removal but not yet its recreation. The
+            // real daemon also keeps a network that is in use.
             let has_network = |manager: Manager| {
                 manager.machine.view().networks.iter().any(|network| network.name == *name)
             };
@@ -309,7 +313,8 @@ impl Daemon {
         self.commit(ipam, record);
     }
 
-    /// Writes an address lease or release to disk and, if that succeeds, makes `ipam` the current state.
+    /// Writes an address lease or release to disk and, if that succeeds, makes `ipam` the current
+    /// state.
     fn commit(&self, ipam: Ipam, record: Record) {
         let Host { id, world, view_cache } = &self.host;
         world.checker.borrow_mut().pending_writes.insert(*id, record.clone());

@@ -23,7 +23,8 @@ pub(super) struct InvariantChecker {
     /// Each host's own list of its grants. For a killed host, this is its last list.
     pub(super) grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
     containers: BTreeMap<(String, IpAddr), (HostId, String)>,
-    /// The lease record that each host is currently writing to disk. It may or may not survive a crash.
+    /// The lease record that each host is currently writing to disk. It may or may not survive a
+    /// crash.
     pub(super) pending_writes: BTreeMap<HostId, Record>,
     /// When a host released an address, by host, VNI and address.
     released_at: BTreeMap<(HostId, u32, IpAddr), Duration>,
@@ -52,7 +53,8 @@ impl InvariantChecker {
         self.assert_no_conflicts();
     }
 
-    /// Notes that a host has finished writing its pending lease record. `vni` is that of the record's network.
+    /// Notes that a host has finished writing its pending lease record. `vni` is that of the
+    /// record's network.
     pub(super) fn finish_write(&mut self, id: HostId, vni: u32, now: Duration) {
         let Record { network, address, lease } = self.pending_writes.remove(&id).unwrap();
         let lease = lease.unwrap();
@@ -70,7 +72,8 @@ impl InvariantChecker {
         self.assert_no_conflicts();
     }
 
-    /// Checks that no block or port has two holders, and that each container's address belongs to its host.
+    /// Checks that no block or port has two holders, and that each container's address belongs to
+    /// its host.
     pub(super) fn assert_no_conflicts(&self) {
         let (mut blocks, mut ports) = (Vec::new(), BTreeSet::new());
         for (id, held) in &self.grants {

@@ -22,7 +22,8 @@ pub(super) struct Call {
     key: (u64, u64),
     pub(super) ops: Vec<AllocRequest>,
     pub(super) begin: Duration,
-    /// When the host received the reply. If it restarted before that, when it next fetched its grants.
+    /// When the host received the reply. If it restarted before that, when it next fetched its
+    /// grants.
     pub(super) end: Duration,
     /// Whether no manager's clock had been stepped by the end of the call.
     pub(super) are_clocks_synced: bool,
@@ -32,10 +33,11 @@ pub(super) struct Call {
 #[derive(Debug, Clone)]
 enum Outcome {
     Pending,
-    /// The log index and the result of each operation. A retried request may have been applied at an
-    /// earlier index.
+    /// The log index and the result of each operation. A retried request may have been applied at
+    /// an earlier index.
     Answers(u64, Vec<Result<Grant, AllocError>>),
-    /// The reply was lost in a restart, after which the host had these grants. The request was applied before that, or never.
+    /// The reply was lost in a restart, after which the host had these grants. The request was
+    /// applied before that, or never.
     Review(Vec<Grant>),
 }
 
@@ -46,7 +48,8 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// The current simulated time, advanced by a nanosecond if necessary so that no two events share a timestamp.
+    /// The current simulated time, advanced by a nanosecond if necessary so that no two events
+    /// share a timestamp.
     fn unique_time(&mut self, world: &World) -> Duration {
         self.last_event = world.elapsed().max(self.last_event + Duration::from_nanos(1));
         self.last_event
@@ -95,14 +98,17 @@ struct Search<'a> {
     search_order: Vec<usize>,
     /// The search states that are known to fail: the set of applied calls, and the resulting model.
     dead_ends: HashSet<(Vec<bool>, Model)>,
-    /// For failure reports: the length of the longest partial linearization so far, and the calls that could have come next.
+    /// For failure reports: the length of the longest partial linearization so far, and the calls
+    /// that could have come next.
     longest_prefix: (usize, Vec<usize>),
 }
 
-/// Searches for a linearization of `calls`. On failure, returns the calls that could have followed the longest valid prefix.
+/// Searches for a linearization of `calls`. On failure, returns the calls that could have followed
+/// the longest valid prefix.
 fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
     let mut search_order: Vec<_> = (0..calls.len()).collect();
-    // Unanswered calls are sorted last, so that they are tried only if no other order explains the replies.
+    // Unanswered calls are sorted last, so that they are tried only if no other order explains the
+    // replies.
     search_order.sort_by_key(|&call| match calls[call].outcome {
         Outcome::Answers(index, _) => index,
         _ => u64::MAX,
@@ -116,12 +122,14 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
 }
 
 impl Search<'_> {
-    /// Whether the remaining calls can be linearized. `latest` is the latest start time of the calls that are already applied.
+    /// Whether the remaining calls can be linearized. `latest` is the latest start time of the
+    /// calls that are already applied.
     fn try_linearize(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
         let unapplied = || (0..calls.len()).filter(|&call| !applied[call]);
         let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
-        // The earliest end time of the remaining answered calls. A call that began after it cannot be linearized next.
+        // The earliest end time of the remaining answered calls. A call that began after it cannot
+        // be linearized next.
         let Some(earliest_end) = unapplied().filter(is_answered).map(|call| calls[call].end).min()
         else {
             return true;
@@ -215,7 +223,8 @@ mod tests {
         assert!(linearize(&[grant.clone(), second_grant.clone()]).is_err());
         let release_call = |time| call(1, time, unpublish(), answered_with(Ok(Grant::Done)));
         assert!(linearize(&[grant.clone(), second_grant.clone(), release_call((3, 9))]).is_ok());
-        // This release starts only after the second grant has ended, so it cannot explain that grant.
+        // This release starts only after the second grant has ended, so it cannot explain that
+        // grant.
         assert!(linearize(&[grant, second_grant, release_call((6, 9))]).is_err());
     }
 

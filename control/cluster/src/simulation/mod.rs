@@ -3,8 +3,9 @@
 //! changes and clock steps.
 //!
 //! It checks that no address or port belongs to two hosts or two containers at once; that every
-//! started container survives a restart of its host; that replies are [linearizable](linearizability); and
-//! that managers and hosts converge on the same state. Each seed gives one reproducible run.
+//! started container survives a restart of its host; that replies are
+//! [linearizable](linearizability); and that managers and hosts converge on the same state. Each
+//! seed gives one reproducible run.
 
 mod disk;
 mod host;
@@ -150,7 +151,8 @@ fn simulate(seed: u64) -> History {
     })
 }
 
-/// The seeds to simulate: the range in `HEDDLE_SEEDS`, such as `67..68`, or else `0..count`. `HEDDLE_FEW_SEEDS` divides `count` by five.
+/// The seeds to simulate: the range in `HEDDLE_SEEDS`, such as `67..68`, or else `0..count`.
+/// `HEDDLE_FEW_SEEDS` divides `count` by five.
 pub(crate) fn seeds(count: u64) -> Range<u64> {
     let has_few_seeds = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
     let count = if has_few_seeds { count.div_ceil(5) } else { count };
@@ -191,7 +193,8 @@ fn address_and_port_allocations_stay_unique_and_linearizable_under_faults() {
     assert!(replies > 5 * count && containers > 5 * count, "too little activity");
 }
 
-/// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the leader.
+/// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the
+/// leader.
 fn run_raft_scenario(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     run_seeded(seed, async {
         let world = init_cluster().await;

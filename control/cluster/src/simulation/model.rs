@@ -1,5 +1,5 @@
-//! The reference model of the allocator, in plain maps. Where the managers may choose freely, the model accepts any choice that overlaps
-//! nothing allocated or quarantined.
+//! The reference model of the allocator, in plain maps. Where the managers may choose freely, the
+//! model accepts any choice that overlaps nothing allocated or quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,7 +37,8 @@ struct Network {
 struct Block {
     last: IpAddr,
     host: HostId,
-    /// The earliest time at which the block's quarantine may have started, if the block was released.
+    /// The earliest time at which the block's quarantine may have started, if the block was
+    /// released.
     released_at: Option<Duration>,
 }
 
@@ -125,7 +126,8 @@ impl Model {
         }
     }
 
-    /// Applies an operation whose reply was lost. Its result is inferred from `later`, the host's grants after its restart.
+    /// Applies an operation whose reply was lost. Its result is inferred from `later`, the host's
+    /// grants after its restart.
     pub(super) fn infer_result(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
         let held = self.held_by(call.host);
         let mut new_grants = later.iter().filter(|grant| !held.contains(grant));
@@ -139,8 +141,8 @@ impl Model {
                     Grant::Addresses { network: name, first, .. } if name == network => Some((grant, *first)),
                     _ => None,
                 });
-                // A block that the same request claimed explicitly is chosen last, because it more likely belongs to the claim than to this
-                // lease.
+                // A block that the same request claimed explicitly is chosen last, because it more
+                // likely belongs to the claim than to this lease.
                 let claim = |address| Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.ops.contains(&claim(*first))).map(|(grant, _)| grant)
             }
@@ -170,7 +172,8 @@ impl Model {
         blocks.chain(ports.map(|(port, _)| port_grant(*port))).collect()
     }
 
-    /// Whether the `created` network has the requested subnets, a unique VNI, and no automatically chosen subnet that overlaps another.
+    /// Whether the `created` network has the requested subnets, a unique VNI, and no automatically
+    /// chosen subnet that overlaps another.
     fn is_disjoint(&self, requests: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
         let networks = || self.networks.values().filter_map(|other| other.definition.as_ref());
         let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);

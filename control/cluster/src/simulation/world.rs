@@ -108,7 +108,8 @@ impl World {
         self.managers.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
     }
 
-    /// Applies the effect of a process crash or a power loss to a worker's disk. The caller aborts the worker's tasks.
+    /// Applies the effect of a process crash or a power loss to a worker's disk. The caller aborts
+    /// the worker's tasks.
     pub(super) fn crash_disk(&self, id: HostId) {
         let loses_power = Random.r#gen();
         let apply_fault = |disk: &mut Disk| {
@@ -118,7 +119,8 @@ impl World {
         self.disks.borrow_mut().entry(id).and_modify(apply_fault);
     }
 
-    /// With probability one half, starts to fill the host's disk, so that the following crash interrupts a write.
+    /// With probability one half, starts to fill the host's disk, so that the following crash
+    /// interrupts a write.
     pub(super) async fn prepare_crash(&self, id: HostId) {
         if Random.r#gen() {
             self.fill_disk(id);
@@ -141,7 +143,8 @@ impl World {
         self.disks.borrow().values().for_each(|disk| disk.set_full(false));
     }
 
-    /// Starts or stops Raft on a host as the daemon would: by the role in its cluster view. A host that has left Raft deletes its log.
+    /// Starts or stops Raft on a host as the daemon would: by the role in its cluster view. A host
+    /// that has left Raft deletes its log.
     pub(super) async fn reconcile_role(self: &Rc<Self>, id: HostId) {
         if self.powered_off.borrow().contains(&id) {
             return;
@@ -185,7 +188,8 @@ impl World {
         self.managers.borrow().get(&id).map(|running| running.manager.clone())
     }
 
-    /// Returns a manager once the cluster has converged: all managers are Raft voters and have the same state.
+    /// Returns a manager once the cluster has converged: all managers are Raft voters and have the
+    /// same state.
     pub(super) fn converged_manager(&self) -> Option<Manager> {
         let running = self.managers.borrow();
         let running_managers = running.values().map(|running| &running.manager);

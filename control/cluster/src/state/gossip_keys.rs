@@ -23,7 +23,8 @@ use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const KEY_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
-/// The time allowed for a new key to reach every host. It is long, because a host may be waiting on a connection to a failed manager.
+/// The time allowed for a new key to reach every host. It is long, because a host may be waiting on
+/// a connection to a failed manager.
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const OLD_KEY_RETENTION: Duration = Duration::from_secs(3_600);
@@ -69,7 +70,8 @@ impl GossipKeyring {
         self.due_rotation_step(now).is_some()
     }
 
-    /// Performs the key rotation step that is due, using `secret` if it adds a key. Returns whether the keyring has changed.
+    /// Performs the key rotation step that is due, using `secret` if it adds a key. Returns whether
+    /// the keyring has changed.
     pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
         let newest_number = self.keys.last().map_or(0, |key| key.number);
         match self.due_rotation_step(now) {
@@ -111,7 +113,8 @@ struct DatagramHeader {
     nonce: [u8; NONCE_LEN],
 }
 
-/// The number of header bytes used as AEAD associated data. The nonce is excluded, because GCM authenticates it anyway.
+/// The number of header bytes used as AEAD associated data. The nonce is excluded, because GCM
+/// authenticates it anyway.
 const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 
 #[derive(Debug, Default)]
@@ -170,7 +173,8 @@ mod tests {
 
     type History = Vec<(Duration, GossipKeyring)>;
 
-    /// Performs the due rotation steps for `time`, and returns each state of the keyring with the time at which it began.
+    /// Performs the due rotation steps for `time`, and returns each state of the keyring with the
+    /// time at which it began.
     fn run_rotation(keyring: &mut GossipKeyring, from: Duration, time: Duration) -> History {
         let mut history = vec![(from, keyring.clone())];
         let mut now = from;

@@ -67,11 +67,13 @@ pub struct MemberTable {
     /// The epoch that began with the last recovery from a lost quorum.
     #[serde(default)]
     pub(crate) epoch: Epoch,
-    /// Whether workers of earlier protocol versions may join. That holds if the cluster was created at `version` and
-    /// has logged no command that needs it. Older managers never may, because they would compute a different state.
+    /// Whether workers of earlier protocol versions may join. That holds if the cluster was created
+    /// at `version` and has logged no command that needs it. Older managers never may, because they
+    /// would compute a different state.
     #[serde(default)]
     admits_older_workers: bool,
-    /// The highest protocol version that a logged command needed, and so the lowest that an older worker may have.
+    /// The highest protocol version that a logged command needed, and so the lowest that an older
+    /// worker may have.
     #[serde(default = "default_version")]
     used_version: u32,
 }
@@ -79,9 +81,9 @@ pub struct MemberTable {
 /// A change of the membership or of the cluster's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Initializes the cluster with its first manager. Since protocol version 2 it also rotates the CA:
-    /// in an existing cluster with another CA, it replaces that and the secrets, and ignores the
-    /// member.
+    /// Initializes the cluster with its first manager. Since protocol version 2 it also rotates the
+    /// CA: in an existing cluster with another CA, it replaces that and the secrets, and ignores
+    /// the member.
     Found {
         /// The cluster's CA.
         authority: Authority,
@@ -92,7 +94,8 @@ pub enum Change {
     },
     /// Adds a host, or updates the member with the same fingerprint.
     Admit(Member),
-    /// Updates a host's addresses and version, as it reports them. Its name, role and fingerprint stay.
+    /// Updates a host's addresses and version, as it reports them. Its name, role and fingerprint
+    /// stay.
     Update {
         /// The ID of the host to update.
         host: HostId,
@@ -167,7 +170,8 @@ impl MemberTable {
         self.secrets.get(&role)
     }
 
-    /// The role that a join secret grants. The secret may also be one that was derived for a Docker swarm node.
+    /// The role that a join secret grants. The secret may also be one that was derived for a Docker
+    /// swarm node.
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
         let node = swarm_node_of(secret);
         let matches_secret = |known: &SecretString| {
@@ -199,8 +203,8 @@ impl MemberTable {
         self.members.values().flat_map(|member| member.underlay.iter().copied())
     }
 
-    /// Applies a change. Returns the ID of the affected host, or the lowest member ID for a cluster-wide change. An error
-    /// changes nothing.
+    /// Applies a change. Returns the ID of the affected host, or the lowest member ID for a
+    /// cluster-wide change. An error changes nothing.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         let first_member = self.members.keys().next().copied().unwrap_or_default();
         match change {
@@ -261,7 +265,8 @@ impl MemberTable {
         self.update_cluster_version();
     }
 
-    /// Adds a member, or updates the one with the same fingerprint. A manager that rejoins with a worker's token stays a manager.
+    /// Adds a member, or updates the one with the same fingerprint. A manager that rejoins with a
+    /// worker's token stays a manager.
     fn admit(&mut self, mut member: Member) -> Result<HostId, MembershipError> {
         let known_host = self.known_by(member.fingerprint);
         let role = known_host.and_then(|host| Some(self.members.get(&host)?.role));
@@ -292,7 +297,8 @@ impl MemberTable {
         self.version.saturating_add(1)
     }
 
-    /// Records that a command of protocol `version` was logged. Workers of earlier versions may no longer join.
+    /// Records that a command of protocol `version` was logged. Workers of earlier versions may no
+    /// longer join.
     pub(super) fn record_version(&mut self, version: u32) {
         self.used_version = self.used_version.max(version);
         self.admits_older_workers &= version < self.version;

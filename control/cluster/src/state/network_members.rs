@@ -18,7 +18,8 @@ pub type NetworkPeers = BTreeMap<u32, BTreeSet<HostId>>;
 /// the host joined the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipEpochs {
-    /// The epoch that the receiving host writes into its record sets; zero if it has never left a network.
+    /// The epoch that the receiving host writes into its record sets; zero if it has never left a
+    /// network.
     pub own: u64,
     /// By VNI, the epoch that each other host had when it joined the network. Zeros are omitted.
     pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
@@ -83,7 +84,8 @@ impl NetworkMembers {
         self.hosts.remove(&host);
     }
 
-    /// After a recovery, sets the change counter and the revision of each of `hosts` to `count`, so that they all receive an update.
+    /// After a recovery, sets the change counter and the revision of each of `hosts` to `count`, so
+    /// that they all receive an update.
     pub(super) fn raise_revision(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
         self.count = count;
         hosts.for_each(|host| self.hosts.entry(host).or_default().changed_at = count);

@@ -56,8 +56,8 @@ pub enum Denial {
     FixedKey(String),
 }
 
-/// The keys of a cluster network's settings that no update changes: the managers' allocations depend
-/// on them, or all hosts would have to change them at the same moment.
+/// The keys of a cluster network's settings that no update changes: the managers' allocations
+/// depend on them, or all hosts would have to change them at the same moment.
 #[derive(Debug, PartialEq)]
 pub struct FixedKeys {
     subnets: Vec<Subnet>,
@@ -75,7 +75,8 @@ impl FixedKeys {
 }
 
 impl AllocRequest {
-    /// Whether [`View::authorize`] can deny the request. Every member may use addresses and release what it holds.
+    /// Whether [`View::authorize`] can deny the request. Every member may use addresses and release
+    /// what it holds.
     pub(crate) fn needs_permission(&self) -> bool {
         match self {
             Self::CreateNetwork { .. } | Self::RemoveNetwork { .. } | Self::Publish { .. } => true,
@@ -156,7 +157,8 @@ impl View {
 
     fn check_worker_may_change_network(&self, name: &str) -> Result<(), Denial> {
         self.check_workers_may_change()?;
-        // Until all members have protocol 3, a swarm's network lacks the key `swarm`, and is recognized by its services.
+        // Until all members have protocol 3, a swarm's network lacks the key `swarm`, and is
+        // recognized by its services.
         let is_swarm_service = |entry| {
             matches!(entry, CatalogEntry::Service(service)
                 if service.network == name && service.swarm.is_some())

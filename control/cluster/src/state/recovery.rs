@@ -1,7 +1,8 @@
 //! Turns the state of a backup or of a surviving manager into the first state of a new epoch.
 //!
 //! That state may be older than what hosts know and use, so their knowledge takes precedence: the
-//! newest view for members, networks and services, and each host's own list for its addresses and ports.
+//! newest view for members, networks and services, and each host's own list for its addresses and
+//! ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ pub(crate) struct MemberAllocations {
 }
 
 impl State {
-    /// Copies the members, networks, catalog and gossip keys from `view`, if the view is newer than this state.
+    /// Copies the members, networks, catalog and gossip keys from `view`, if the view is newer than
+    /// this state.
     pub(crate) fn catch_up_with(&mut self, view: &View) {
         if view.revision <= self.view_revision {
             return;
@@ -41,15 +43,17 @@ impl State {
         let entries = pseudo_networks.iter().filter_map(CatalogEntry::of);
         let catalog_revision = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
         self.revision = self.revision.max(catalog_revision);
-        // The join secrets are replaced, because those in the old state may have been revoked since.
+        // The join secrets are replaced, because those in the old state may have been revoked
+        // since.
         for role in [Role::Worker, Role::Manager] {
             let secret = SecretString::random::<16>();
             let _ = self.roster.apply(Change::Rotate { role, secret });
         }
     }
 
-    /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID. Other members with its name or address are
-    /// removed, unless their entry in `reported` shows that they are still running.
+    /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID.
+    /// Other members with its name or address are removed, unless their entry in `reported` shows
+    /// that they are still running.
     pub(crate) fn begin_epoch(
         &mut self,
         epoch: Epoch,
@@ -76,7 +80,8 @@ impl State {
             if self.roster.members().contains_key(&host) {
                 self.allocations.restore_grants(host, grants, self.clock.now);
                 self.presence.attend(host, networks.clone());
-                // Cached replies are dropped, so that a retried request does not return a grant that the host did not report.
+                // Cached replies are dropped, so that a retried request does not return a grant
+                // that the host did not report.
                 self.last_replies.remove(&host);
             }
         }

@@ -29,13 +29,15 @@ pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 
-/// The version since which hosts know the network keys of [`has_version_3_keys`]. An older host cannot join a network that has one.
+/// The version since which hosts know the network keys of [`has_version_3_keys`]. An older host
+/// cannot join a network that has one.
 pub const NETWORK_KEYS_VERSION: u32 = 3;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
 
-/// The version that this host reports in place of that in its `entry`: the highest one that the managers accept.
+/// The version that this host reports in place of that in its `entry`: the highest one that the
+/// managers accept.
 pub(crate) fn version_to_report(entry: &Member, members: &BTreeMap<HostId, Member>) -> u32 {
     let oldest = members.values().map(|member| member.version).min().unwrap_or(entry.version);
     oldest.saturating_add(1).max(entry.version).min(VERSION)
@@ -54,7 +56,8 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
     }
 }
 
-/// The protocol version that introduced an allocation operation. The match has no catch-all, so that a new operation must be added here.
+/// The protocol version that introduced an allocation operation. The match has no catch-all, so
+/// that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
     if sets_version_3_keys(op) {
         return NETWORK_KEYS_VERSION;
@@ -113,7 +116,8 @@ fn has_any_key(settings: &str, keys: &[&str]) -> bool {
 
 fn min_version_for_change(change: &Change) -> u32 {
     match change {
-        // `Found` creates a cluster or rotates its CA. Only the rotation is affected, because a new cluster has no older members.
+        // `Found` creates a cluster or rotates its CA. Only the rotation is affected, because a new
+        // cluster has no older members.
         Change::Found { .. } => CA_ROTATION_VERSION,
         Change::Admit(_)
         | Change::Update { .. }

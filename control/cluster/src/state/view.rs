@@ -1,5 +1,5 @@
-//! The view of the cluster that hosts long-poll managers for. A host receives all of it after a start
-//! or a long absence, and incremental updates otherwise.
+//! The view of the cluster that hosts long-poll managers for. A host receives all of it after a
+//! start or a long absence, and incremental updates otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::state::members::Member;
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 use crate::{HostId, Role};
 
-/// After an update of its network peers, a host delays its next poll by this much per peer in its largest network, to batch updates.
+/// After an update of its network peers, a host delays its next poll by this much per peer in its
+/// largest network, to batch updates.
 const POLL_DELAY_PER_PEER: Duration = Duration::from_millis(1);
 
 /// The version of a view.
@@ -23,13 +24,15 @@ pub struct Revision {
     pub general: u64,
     /// The revision of the list of hosts that share a network with the requester.
     pub neighbours: u64,
-    /// Whether the requester has the complete view of this revision, and can take an incremental update.
+    /// Whether the requester has the complete view of this revision, and can take an incremental
+    /// update.
     #[serde(default)]
     pub is_whole: bool,
 }
 
 impl Revision {
-    /// Whether both components are at least those of `other`, and one is higher. A lagging manager may be behind in either.
+    /// Whether both components are at least those of `other`, and one is higher. A lagging manager
+    /// may be behind in either.
     pub(crate) fn is_newer_than(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours
@@ -39,7 +42,8 @@ impl Revision {
 /// A host's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The view's revision, a Raft log index. It rises with each change, and is the same on all managers.
+    /// The view's revision, a Raft log index. It rises with each change, and is the same on all
+    /// managers.
     pub revision: u64,
     /// The leader as of this revision.
     pub leader: Option<HostId>,
@@ -76,10 +80,12 @@ pub struct View {
 }
 
 impl View {
-    /// Each member's identity fingerprint with its host ID and role, by which TLS peers are authenticated.
+    /// Each member's identity fingerprint with its host ID and role, by which TLS peers are
+    /// authenticated.
     pub(crate) fn identities(&self) -> impl Iterator<Item = ([u8; 32], HostClaims)> {
         self.members.iter().map(|(&host, member)| {
-            // A demoted manager still counts as a manager until it has been removed from the Raft membership.
+            // A demoted manager still counts as a manager until it has been removed from the Raft
+            // membership.
             let role = if self.keeping.contains(&host) { Role::Manager } else { member.role };
             (member.fingerprint.0, HostClaims { host, role })
         })

@@ -21,7 +21,8 @@ pub(crate) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Calls `read` on the table `node`, after reporting its unknown keys. If `node` is not a table, reports that and returns `None`.
+    /// Calls `read` on the table `node`, after reporting its unknown keys. If `node` is not a
+    /// table, reports that and returns `None`.
     pub(crate) fn read<T>(
         node: &Node,
         path: Path,
@@ -59,18 +60,21 @@ impl<'a> Fields<'a> {
         self.parse(&key)
     }
 
-    /// Reads a normally optional key that other settings make mandatory, and reports an error if it is missing.
+    /// Reads a normally optional key that other settings make mandatory, and reports an error if it
+    /// is missing.
     pub(crate) fn require<T>(&mut self, mut key: Key<T>, expected: &'static str) -> Option<T> {
         key.spec.required_hint = Some(expected);
         self.parse(&key)
     }
 
-    /// Reads a key that takes one value or a list, and returns the valid elements, or the elements of its default if it is absent.
+    /// Reads a key that takes one value or a list, and returns the valid elements, or the elements
+    /// of its default if it is absent.
     pub(crate) fn list<T>(&mut self, key: Key<T>) -> Vec<T> {
         self.list_with_paths(key).into_iter().map(|(_, value)| value).collect()
     }
 
-    /// Like [`Self::list`], but also returns each element's path, so that the caller can report errors against it.
+    /// Like [`Self::list`], but also returns each element's path, so that the caller can report
+    /// errors against it.
     pub(crate) fn list_with_paths<T>(&mut self, key: Key<T>) -> Vec<(Path, T)> {
         let default = key.default_node();
         let Some(node) = self.lookup_key(&key).or(default.as_ref()) else { return Vec::new() };
@@ -119,8 +123,8 @@ impl<'a> Fields<'a> {
         Fields::read(node, self.path(key.spec.name), schema, self.problems, read)
     }
 
-    /// Calls `read` on each table of a list, and returns the valid results. `expand` turns the short
-    /// form of an element into its table.
+    /// Calls `read` on each table of a list, and returns the valid results. `expand` turns the
+    /// short form of an element into its table.
     pub(crate) fn read_tables<T>(
         &mut self,
         key: Key<Table>,
@@ -178,7 +182,8 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::MissingKey, self.path(key), "nothing", expected, advice));
     }
 
-    /// Reports an error if the list under `key` has more than `max` elements. `unit` names the elements in the message.
+    /// Reports an error if the list under `key` has more than `max` elements. `unit` names the
+    /// elements in the message.
     pub(crate) fn check_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
         if count > max {
             let path = self.path(key);
@@ -195,15 +200,17 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Reports each of `keys` that is present as a conflict: "found KEY `context`, expected KEY only `valid_context`".
+    /// Reports each of `keys` that is present as a conflict: "found KEY `context`, expected KEY
+    /// only `valid_context`".
     pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, valid_context: &str) {
         for key in keys {
             self.reject_key(key, context, valid_context, &format!("remove `{key}`"));
         }
     }
 
-    /// Reports each of `keys` that is present as valid only with `required_driver`. The error advises changing the driver instead of
-    /// removing the key, since the key shows what the user intended.
+    /// Reports each of `keys` that is present as valid only with `required_driver`. The error
+    /// advises changing the driver instead of removing the key, since the key shows what the user
+    /// intended.
     pub(crate) fn require_driver(
         &mut self,
         keys: &[&str],

@@ -106,7 +106,8 @@ macro_rules! integer {
     };
 }
 
-/// Builds the [`Format`] of a key that accepts one of several keywords, from `"keyword" => value` pairs.
+/// Builds the [`Format`] of a key that accepts one of several keywords, from `"keyword" => value`
+/// pairs.
 macro_rules! choice {
     ($($keyword:literal => $value:expr),+ $(,)?) => {
         $crate::document::key::Format::new(
@@ -116,7 +117,8 @@ macro_rules! choice {
     };
 }
 
-/// Implements `FORMAT`, `keyword`, `Display` and `Serialize` for an enum, from `"keyword" => Variant` pairs.
+/// Implements `FORMAT`, `keyword`, `Display` and `Serialize` for an enum, from
+/// `"keyword" => Variant` pairs.
 macro_rules! keywords {
     ($type:ident { $($keyword:literal => $variant:ident),+ $(,)? }) => {
         impl $type {
@@ -155,19 +157,22 @@ pub(crate) use {choice, integer, keys, keywords, serialize_with};
 
 type Parser<T> = fn(&Node) -> Result<T, ValueError>;
 
-/// A declared configuration key with its parser. `T` is the type of its value, or of one element if it takes a list.
+/// A declared configuration key with its parser. `T` is the type of its value, or of one element if
+/// it takes a list.
 pub(crate) struct Key<T> {
     pub(crate) spec: KeySpec,
     pub(crate) parse: Parser<T>,
 }
 
-/// The format of a configuration value: its shape for the JSON schema, and a parser that validates it fully.
+/// The format of a configuration value: its shape for the JSON schema, and a parser that validates
+/// it fully.
 pub(crate) struct Format<T> {
     pub(crate) shape: Shape,
     pub(crate) parse: Parser<T>,
 }
 
-/// A marker type for keys whose value is a nested table, which is parsed by its own reader instead of a [`Format`].
+/// A marker type for keys whose value is a nested table, which is parsed by its own reader instead
+/// of a [`Format`].
 pub(crate) struct Table;
 
 impl<T> Key<T> {

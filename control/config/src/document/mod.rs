@@ -42,7 +42,8 @@ pub(crate) enum Value {
     /// The integer (`None` if it overflows 64 bits) and its source text.
     Integer(Option<i64>, String),
     Boolean(bool),
-    /// A value of a type that no configuration key accepts: the type's name ("float", "datetime", "null") and the source text.
+    /// A value of a type that no configuration key accepts: the type's name ("float", "datetime",
+    /// "null") and the source text.
     Other(&'static str, String),
     List(Vec<Node>),
     Table(Vec<Entry>),

@@ -38,7 +38,8 @@ const MTU: Format<Mtu> = integer!(68, 65_535, Mtu::new);
 pub(crate) const MTU_OR_AUTO: Format<Option<Mtu>> =
     Format::new(Shape::AnyOf(&[AUTO, MTU.shape]), |node| parse_or_auto(node, MTU.parse));
 
-/// The format of an object's name. It is restricted because names appear in file names, DNS labels and messages.
+/// The format of an object's name. It is restricted because names appear in file names, DNS labels
+/// and messages.
 pub(crate) const NAME: Format<String> =
     Format::new(Shape::text("a name", "web-1", "^[0-9A-Za-z][0-9A-Za-z_.-]{0,62}$"), |node| {
         let expected = "a name of at most 63 letters, digits, `_`, `.` or `-`, \
@@ -94,7 +95,8 @@ pub(crate) const CIPHER: Format<Cipher> =
         parse(node, "a cipher such as \"aes-128-gcm\"")
     });
 
-/// An error in parsing one configuration value. It becomes a [`Problem`] once the key's path is attached.
+/// An error in parsing one configuration value. It becomes a [`Problem`] once the key's path is
+/// attached.
 #[derive(Debug)]
 pub(crate) struct ValueError {
     kind: Kind,
@@ -159,7 +161,8 @@ pub(crate) fn parse<T: FromStr<Err: Display>>(
     text.parse().map_err(|error: T::Err| ValueError::bad_value(expected, error.to_string()))
 }
 
-/// Parses a string value with `FromStr`, and checks that it is in `range`. `limits` describes that range in the error message.
+/// Parses a string value with `FromStr`, and checks that it is in `range`. `limits` describes that
+/// range in the error message.
 pub(crate) fn parse_in_range<T: FromStr<Err: Display> + PartialOrd>(
     node: &Node,
     expected: &str,

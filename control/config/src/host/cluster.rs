@@ -7,12 +7,14 @@ use crate::document::values::{self, PORT_NUMBER, SOCKET_ADDRESS, ValueError};
 use crate::document::{Fields, Format, keys, list};
 use crate::schema::shape::Shape;
 
-/// The `[cluster]` settings: addresses for cluster traffic. Membership is kept in the state directory, not in the configuration.
+/// The `[cluster]` settings: addresses for cluster traffic. Membership is kept in the state
+/// directory, not in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cluster {
     /// The listen address; with `None`, heddle listens on its underlay address at `port`.
     pub listen: Option<SocketAddr>,
-    /// The port to listen on at the underlay address if `listen` is unset; `None` is the default port.
+    /// The port to listen on at the underlay address if `listen` is unset; `None` is the default
+    /// port.
     pub port: Option<u16>,
     /// The managers to contact when joining, and when the other members are unreachable.
     pub join: Vec<Seed>,
@@ -50,12 +52,14 @@ const SEED: Format<Seed> = Format::new(
 );
 
 impl Cluster {
-    /// The address on which to listen for cluster traffic: `listen` if it is set, or else `underlay` with the cluster port.
+    /// The address on which to listen for cluster traffic: `listen` if it is set, or else
+    /// `underlay` with the cluster port.
     pub fn address(&self, underlay: IpAddr) -> SocketAddr {
         self.listen.unwrap_or_else(|| SocketAddr::new(underlay, self.port.unwrap_or(CLUSTER_PORT)))
     }
 
-    /// The addresses at which to contact a manager. If it has no explicit port, the configured `port` is tried before the default.
+    /// The addresses at which to contact a manager. If it has no explicit port, the configured
+    /// `port` is tried before the default.
     pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
         let custom_port_seed = self.port.and_then(|port| match &manager {
             Seed::Address(address) if address.port() == CLUSTER_PORT => {

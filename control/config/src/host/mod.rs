@@ -40,7 +40,8 @@ pub struct Host {
     pub docker: Option<PathBuf>,
     /// The socket of the Docker Engine whose swarm services heddle serves, if any.
     pub swarm: Option<PathBuf>,
-    /// Whether heddle installs its plugin in the Docker Engine at `swarm`, and forms its cluster from the swarm's nodes.
+    /// Whether heddle installs its plugin in the Docker Engine at `swarm`, and forms its cluster
+    /// from the swarm's nodes.
     pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
@@ -105,14 +106,16 @@ keys! {
     /// Let the containers of the driver `heddle` [resolve the names of other
     /// hosts](docker.md#dns-and-services) without `--dns`. `heddle setup` writes true.
     cluster_dns: bool = BOOLEAN, default: false;
-    /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup` writes,
-    /// the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
+    /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup`
+    /// writes, the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those
+    /// addresses.
     route_swarm_subnets: bool = BOOLEAN, default: true;
     /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
     /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
     last_drop_is_policy: bool = BOOLEAN, default: false;
-    /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../../SECURITY.md#cryptography)
-    /// on processors with AES-NI and AVX, if it passes a self-test, and otherwise AWS-LC.
+    /// Implementation of ESP's ciphers. auto is [heddle's own
+    /// AES-GCM](../../SECURITY.md#cryptography) on processors with AES-NI and AVX, if it passes a
+    /// self-test, and otherwise AWS-LC.
     crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
         restart: host.requires_aws_lc;
     /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,

@@ -1,6 +1,6 @@
-//! The `[outside]` table: how networks are connected to the host's kernel. Each network has a TAP device on the host, its
-//! host port. A shared egress link, modelled as an internal network with one port, serves subnets that the host cannot
-//! have a route to.
+//! The `[outside]` table: how networks are connected to the host's kernel. Each network has a TAP
+//! device on the host, its host port. A shared egress link, modelled as an internal network with
+//! one port, serves subnets that the host cannot have a route to.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use crate::network::subnet::{SUBNET, Subnet};
 use crate::units::Interval;
 use crate::{Device, Dns, Driver, Limits, Netns, Network, Port};
 
-/// The reserved name of the internal network and port that form the shared egress link to the host's kernel.
+/// The reserved name of the internal network and port that form the shared egress link to the
+/// host's kernel.
 pub const OUTSIDE: &str = "_outside";
 
 const HOST_PORT_PREFIX: &str = "_host.";
@@ -34,14 +35,16 @@ pub struct Outside {
     pub subnets: Vec<IpNet>,
     /// Which firewall rules heddle manages.
     pub firewall: Firewall,
-    /// If heddle enabled IP forwarding, whether the host may also forward traffic that is unrelated to heddle.
+    /// If heddle enabled IP forwarding, whether the host may also forward traffic that is unrelated
+    /// to heddle.
     pub forward_other: bool,
 }
 
 /// Which firewall rules heddle manages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Firewall {
-    /// heddle manages its own nftables tables, and the rules that allow its device in iptables and firewalld.
+    /// heddle manages its own nftables tables, and the rules that allow its device in iptables and
+    /// firewalld.
     #[default]
     Auto,
     /// heddle manages only its own nftables tables.
@@ -96,13 +99,15 @@ impl Outside {
         Self::includes_host(network) && !network.internal
     }
 
-    /// Whether the host's kernel is attached to a network, with the network's gateway addresses as its own.
+    /// Whether the host's kernel is attached to a network, with the network's gateway addresses as
+    /// its own.
     pub fn includes_host(network: &Network) -> bool {
         let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
-    /// The egress device's actual name, with each `"` replaced by `_`, because nft cannot quote that character.
+    /// The egress device's actual name, with each `"` replaced by `_`, because nft cannot quote
+    /// that character.
     pub fn device_name(&self) -> String {
         self.device.replace('"', "_")
     }
@@ -115,7 +120,8 @@ impl Outside {
         }
     }
 
-    /// The name of a network's TAP device on the host: the prefix followed by the network's name, a shortened Docker ID, or a hash.
+    /// The name of a network's TAP device on the host: the prefix followed by the network's name, a
+    /// shortened Docker ID, or a hash.
     pub fn host_tap_name(&self, network: &str) -> String {
         let prefix = self.device_prefix();
         let max_length = MAX_DEVICE_NAME - prefix.len();
@@ -133,12 +139,14 @@ impl Outside {
         format!("{HOST_PORT_PREFIX}{network}")
     }
 
-    /// Whether `name` is that of a port that connects the host's kernel to a network. No user-defined object can have such a name.
+    /// Whether `name` is that of a port that connects the host's kernel to a network. No
+    /// user-defined object can have such a name.
     pub fn is_host_port(name: &str) -> bool {
         name.starts_with(HOST_PORT_PREFIX)
     }
 
-    /// The TAP port that connects the host's kernel to a network; `None` unless the host is attached or the network has a Linux bridge.
+    /// The TAP port that connects the host's kernel to a network; `None` unless the host is
+    /// attached or the network has a Linux bridge.
     pub fn host_port(&self, network: &Network) -> Option<Port> {
         let netns = Netns::Path(PathBuf::from(SELF_NETNS_PATH));
         let host_is_attached = self.masquerade && Self::includes_host(network);
@@ -164,13 +172,15 @@ impl Outside {
             internal: true,
             // Without masquerading, the link carries only traffic of published ports.
             isolated: !self.masquerade,
-            // Anti-spoofing is off, because the host forwards packets with arbitrary source addresses.
+            // Anti-spoofing is off, because the host forwards packets with arbitrary source
+            // addresses.
             anti_spoof: false,
             mtu: Mtu::ETHERNET,
             ageing: Interval::from_secs(300),
             mac_limit: 16,
             multicast_snooping: false,
-            // DNS is disabled, because the only client would be the host, which has its own resolver.
+            // DNS is disabled, because the only client would be the host, which has its own
+            // resolver.
             dns: Dns { upstreams: Some(Arc::new([])), loopback: false },
             acl: None,
         }
@@ -200,7 +210,8 @@ fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     let mut subnets: Vec<IpNet> = Vec::new();
     for (path, subnet) in fields.list_with_paths(OutsideKeys::subnets) {
         let is_same_family = |earlier: &IpNet| earlier.addr().is_ipv4() == subnet.addr().is_ipv4();
-        // The egress link's subnet needs two addresses: one for heddle and one for the host's kernel.
+        // The egress link's subnet needs two addresses: one for heddle and one for the host's
+        // kernel.
         if subnets.iter().any(is_same_family) || subnet.prefix_len() == subnet.max_prefix_len() {
             let expected = "one subnet of each IP version, with at least two addresses";
             fields.conflict_at(path, subnet, expected);

@@ -24,8 +24,8 @@ keys! {
     pub(super) const DNS: "dns";
     struct DnsKeys for dns: Dns;
 
-    /// [Upstream resolvers](dns.md#forwarding-and-cache) for names outside the network: those in the
-    /// host's /etc/resolv.conf (system), or up to 8 addresses.
+    /// [Upstream resolvers](dns.md#forwarding-and-cache) for names outside the network: those in
+    /// the host's /etc/resolv.conf (system), or up to 8 addresses.
     upstreams: SocketAddr = UPSTREAMS, default: "system",
         json: dns.upstreams.as_deref().map_or(json!("system"), |upstreams| json!(upstreams));
     /// Serve DNS at 127.0.0.11 inside the network's containers.

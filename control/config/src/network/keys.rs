@@ -25,7 +25,8 @@ use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
 
-// `Routing::add_to_json` serializes the NAT, gateway mode, swarm and peer keys, because `Network` has no fields for them.
+// `Routing::add_to_json` serializes the NAT, gateway mode, swarm and peer keys, because `Network`
+// has no fields for them.
 keys! {
     /// The keys of `[[network]]`.
     pub const NETWORK: "[[network]]";
@@ -73,9 +74,9 @@ keys! {
     /// Subnets in which heddle takes no gateway address.
     no_gateway: IpNet = list(&IP_PREFIX), json: subnets_without_gateway(network);
     /// [How external hosts reach endpoints](egress-nat.md#routed-networks) over IPv4. nat: at
-    /// published ports; nat-unprotected: also at their own addresses; unfiltered: the same, if other
-    /// firewalls allow it; routed: without NAT, at the
-    /// target ports of what is published; isolated: the host has no address in an internal network.
+    /// published ports; nat-unprotected: also at their own addresses; unfiltered: the same, if
+    /// other firewalls allow it; routed: without NAT, at the target ports of what is published;
+    /// isolated: the host has no address in an internal network.
     gateway_mode: GatewayMode = GatewayMode::FORMAT, default: "nat";
     /// Like `gateway_mode`, for IPv6.
     gateway_mode6: GatewayMode = GatewayMode::FORMAT, default: "nat";
@@ -83,10 +84,11 @@ keys! {
     direct_routing: bool = BOOLEAN, default: false;
     /// Like `direct_routing`, for the hosts behind these devices only.
     trusted_devices: String = list(&DEVICE_NAME);
-    /// Let packets with this firewall mark, as `VALUE` or `VALUE/MASK`, reach every port of the endpoints.
+    /// Let packets with this firewall mark, as `VALUE` or `VALUE/MASK`, reach every port of the
+    /// endpoints.
     accept_mark: (u32, u32) = FIREWALL_MARK;
-    /// Let [Docker publish its containers' ports](docker.md#programs-that-need-docker-port), so that
-    /// it can list them. Their egress then bypasses heddle.
+    /// Let [Docker publish its containers' ports](docker.md#programs-that-need-docker-port), so
+    /// that it can list them. Their egress then bypasses heddle.
     docker_ports: bool = BOOLEAN, default: false;
     /// Give containers a default route, and restore the settings of their devices. With false, a
     /// plugin adds the routes, and heddle keeps what others change.
@@ -115,8 +117,9 @@ keys! {
     isolated: bool = BOOLEAN, default: false, json: network.isolated;
     /// Let endpoints send only from their own MAC and IP addresses. Always false on a trunk.
     anti_spoof: bool = BOOLEAN, default: true, json: network.anti_spoof;
-    /// Maximum packet size in bytes. With auto, it is 1500, or for an overlay the underlay MTU minus
-    /// the encapsulation overhead. `heddle show ports` lists parents and existing devices with less.
+    /// Maximum packet size in bytes. With auto, it is 1500, or for an overlay the underlay MTU
+    /// minus the encapsulation overhead. `heddle show ports` lists parents and existing devices
+    /// with less.
     mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto", json: mtu_or_auto(network);
     /// Ageing time of learned MAC addresses.
     ageing: Interval = AGEING_FORMAT, default: "300s", json: network.ageing.to_string();
@@ -125,8 +128,8 @@ keys! {
     /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
     /// group. Always false with a parent.
     multicast_snooping: bool = BOOLEAN, default: true, json: network.multicast_snooping;
-    /// VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated automatically
-    /// by default.
+    /// VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated
+    /// automatically by default.
     vni: Vni = integer!(1, 0x00ff_ffff, Vni::new),
         json: network.overlay.and_then(|overlay| overlay.vni).map(Vni::to_u32);
     /// How an overlay handles ARP requests and neighbour solicitations for unknown addresses.
@@ -136,7 +139,8 @@ keys! {
     encrypted: bool = BOOLEAN, default: false,
         json: network.overlay.map(|overlay| overlay.encrypted);
     /// Static peers of an overlay that can have endpoints for which there is no `[[remote]]`:
-    /// guests that [migrate](../guide/guests.md#migration) between them, and those found by `learning`.
+    /// guests that [migrate](../guide/guests.md#migration) between them, and those found by
+    /// `learning`.
     peers: String = list(&NAME);
 
     /// [Learn MAC addresses](overlays.md#learning) from an overlay's static peers. It needs
@@ -206,8 +210,8 @@ fn parse_vlan_range(text: &str) -> Option<RangeInclusive<Vid>> {
     (!range.is_empty()).then_some(range)
 }
 
-/// The format of the MAC ageing time. The range is that of IEEE 802.1Q-2018, 8.8.3, but starts at 1 s instead of 10 s, so that tests are
-/// fast.
+/// The format of the MAC ageing time. The range is that of IEEE 802.1Q-2018, 8.8.3, but starts at 1
+/// s instead of 10 s, so that tests are fast.
 const AGEING_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(1_000_000);
     values::parse_duration(node, "a duration such as \"300s\"", range)

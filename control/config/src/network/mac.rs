@@ -25,9 +25,10 @@ pub fn derive_mac(
     }
 }
 
-/// The string to hash for an endpoint's MAC address. On a host-local network it is the endpoint's name. On a network that spans hosts,
-/// where names may repeat, it is the first IPv6 address. Endpoints without addresses, such as those of a trunk, still use the name, which
-/// must then be unique on the LAN.
+/// The string to hash for an endpoint's MAC address. On a host-local network it is the endpoint's
+/// name. On a network that spans hosts, where names may repeat, it is the first IPv6 address.
+/// Endpoints without addresses, such as those of a trunk, still use the name, which must then be
+/// unique on the LAN.
 pub fn mac_seed(
     network: &Network,
     mut addresses: impl Iterator<Item = IpAddr>,
@@ -38,7 +39,8 @@ pub fn mac_seed(
     ipv6_seed.map_or_else(|| name.to_owned(), |v6| v6.to_string())
 }
 
-/// The MAC address that an endpoint with these IP addresses gets if it has no explicit one and there is no collision.
+/// The MAC address that an endpoint with these IP addresses gets if it has no explicit one and
+/// there is no collision.
 pub fn default_mac<A: Iterator<Item = IpAddr>>(
     network: &Network,
     addresses: impl Fn() -> A,
@@ -53,7 +55,8 @@ pub fn gateway_mac(network: &Network) -> MacAddr {
     default_mac(network, || network.gateways(), &format!("gateway of {}", network.name))
 }
 
-/// Builds a MAC address from 40 bits of a hash of `seed`. The hash must never change, because running containers keep their MACs.
+/// Builds a MAC address from 40 bits of a hash of `seed`. The hash must never change, because
+/// running containers keep their MACs.
 fn hashed_mac(seed: &str, attempt: u32) -> MacAddr {
     let hash = fnv1a(seed.bytes().chain(attempt.to_be_bytes()));
     let [_, _, _, a, b, c, d, e] = (hash ^ (hash >> 40)).to_be_bytes();

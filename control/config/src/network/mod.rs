@@ -50,7 +50,8 @@ pub struct Network {
     pub isolated: bool,
     /// Endpoints may send only from their own MAC and IP addresses.
     pub anti_spoof: bool,
-    /// The MTU of every endpoint's device. For an overlay with `mtu = "auto"`, this is 1500 until the planner derives it from the underlay.
+    /// The MTU of every endpoint's device. For an overlay with `mtu = "auto"`, this is 1500 until
+    /// the planner derives it from the underlay.
     pub mtu: Mtu,
     /// The ageing time of learned MAC addresses.
     pub ageing: Interval,
@@ -60,8 +61,9 @@ pub struct Network {
     pub multicast_snooping: bool,
     /// The DNS settings.
     pub dns: Dns,
-    /// The rules that apply if none of an endpoint's own rules matches; `None` allows everything. It is derived from the
-    /// [`Policy`], and allows less than one that is not [basic](Policy::is_basic).
+    /// The rules that apply if none of an endpoint's own rules matches; `None` allows everything.
+    /// It is derived from the [`Policy`], and allows less than one that is not
+    /// [basic](Policy::is_basic).
     pub acl: Option<Vec<Rule>>,
 }
 
@@ -155,8 +157,8 @@ impl Network {
         self.parent.as_ref().is_some_and(Parent::is_trunk)
     }
 
-    /// The next hops for endpoints' default routes, in order of preference: the addresses reserved as
-    /// `router` and `router6`, then the gateways. An internal network has none.
+    /// The next hops for endpoints' default routes, in order of preference: the addresses reserved
+    /// as `router` and `router6`, then the gateways. An internal network has none.
     pub fn next_hops(&self) -> impl Iterator<Item = IpAddr> {
         let is_router = |reserved: &&Reserved| ["router", "router6"].contains(&&*reserved.name);
         let routers = self.reserved.iter().filter(is_router).map(|reserved| reserved.address);
@@ -181,7 +183,8 @@ fn check_ipv6_mtu(fields: &mut Fields<'_>, network: &Network) {
     }
 }
 
-/// Rejects access rules and subnets on a trunk network: it carries several VLANs, so they belong on the per-VLAN networks.
+/// Rejects access rules and subnets on a trunk network: it carries several VLANs, so they belong on
+/// the per-VLAN networks.
 fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     if !network.is_trunk() {
         return;
@@ -212,8 +215,8 @@ fn read_anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     explicit_value.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
 }
 
-/// Reads `multicast_snooping`. It is always off with a parent device, because that LAN has its own IGMP/MLD querier, and group members that
-/// heddle cannot query.
+/// Reads `multicast_snooping`. It is always off with a parent device, because that LAN has its own
+/// IGMP/MLD querier, and group members that heddle cannot query.
 fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let explicit_value = fields.explicit(Keys::multicast_snooping);
     if parent.is_some() && explicit_value == Some(true) {
@@ -224,8 +227,8 @@ fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> 
     explicit_value.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
 }
 
-/// Reads the subnets with their gateways and allocation ranges. With a parent device, the gateway does not default to the first address,
-/// because another host on the LAN may use it.
+/// Reads the subnets with their gateways and allocation ranges. With a parent device, the gateway
+/// does not default to the first address, because another host on the LAN may use it.
 fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
     let mut prefixes: Vec<IpNet> = Vec::new();
     for (path, prefix) in fields.list_with_paths(Keys::subnets) {

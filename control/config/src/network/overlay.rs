@@ -91,7 +91,8 @@ mod tests {
         assert_eq!((inner_mtu(68, true, false), inner_mtu(68, false, true)), (None, None));
     }
 
-    /// The outer packet fits the underlay's MTU, and would not fit if the inner packet were one byte longer.
+    /// The outer packet fits the underlay's MTU, and would not fit if the inner packet were one
+    /// byte longer.
     #[test]
     fn encrypted_overlay_mtu_is_the_largest_that_fits_the_underlay() {
         for mtu in 300..=9001 {

@@ -20,7 +20,8 @@ use crate::document::report::{Kind, Problem};
 const PARENT_KEYS: [&str; 8] =
     ["parent", "vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"];
 
-/// The name under which the VLAN networks without a `parent` share their VLANs. No device can have it.
+/// The name under which the VLAN networks without a `parent` share their VLANs. No device can have
+/// it.
 pub const LOCAL_VLANS: &str = "vlans:local";
 
 /// The host device that connects a network to a LAN.
@@ -30,7 +31,8 @@ pub struct Parent {
     pub device: String,
     /// The I/O backend.
     pub io: Io,
-    /// Whether to drive the device with AF_PACKET, which kernel flow offload needs, unless a network sets `io` explicitly.
+    /// Whether to drive the device with AF_PACKET, which kernel flow offload needs, unless a
+    /// network sets `io` explicitly.
     pub prefer_offload: bool,
     /// The VLANs that belong to the network.
     pub lan: Lan,
@@ -130,8 +132,8 @@ impl Parent {
     }
 }
 
-/// Validates the settings of an ipvlan network. Its MAC address translation needs known endpoint IP addresses, and an I/O backend whose
-/// frames pass through the kernel's tc hooks.
+/// Validates the settings of an ipvlan network. Its MAC address translation needs known endpoint IP
+/// addresses, and an I/O backend whose frames pass through the kernel's tc hooks.
 fn check_ipvlan(fields: &mut Fields<'_>, io: Io) {
     if !fields.has("parent") {
         let where_allowed = "with `parent`, whose MAC address it shares";

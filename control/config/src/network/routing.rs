@@ -1,4 +1,5 @@
-//! How the host routes between a network and the outside. The modes are those of Docker's bridge driver.
+//! How the host routes between a network and the outside. The modes are those of Docker's bridge
+//! driver.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl From<Network> for NetworkDefinition {
     }
 }
 
-/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation to container engines and to static peers.
+/// A network's NAT and gateway mode settings, which affect only the host's kernel, and its relation
+/// to container engines and to static peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
@@ -57,13 +59,16 @@ pub enum GatewayMode {
     /// Endpoints are reachable only through the host's published ports.
     #[default]
     Nat,
-    /// Endpoints are reachable through published ports, and directly at any port of their own addresses.
+    /// Endpoints are reachable through published ports, and directly at any port of their own
+    /// addresses.
     NatUnprotected,
-    /// There is no NAT: endpoints are reachable at their own addresses, but only on the target ports of published ports.
+    /// There is no NAT: endpoints are reachable at their own addresses, but only on the target
+    /// ports of published ports.
     Routed,
     /// Endpoints are unreachable from outside, and the host has no address in the network.
     Isolated,
-    /// As `NatUnprotected`, but heddle does not allow direct connections in other programs' firewalls.
+    /// As `NatUnprotected`, but heddle does not allow direct connections in other programs'
+    /// firewalls.
     Unfiltered,
 }
 
@@ -157,7 +162,8 @@ impl Routing {
         rules.into_iter().find(|(_, is_set)| *is_set).map(|(key, _)| key)
     }
 
-    /// Reads the NAT and gateway mode keys of a network table that has already passed [`Network::read`].
+    /// Reads the NAT and gateway mode keys of a network table that has already passed
+    /// [`Network::read`].
     pub(crate) fn from_node(node: &Node) -> Self {
         let read = |fields: &mut Fields<'_>| {
             let policy = Policy::read(fields, super::keys::POLICY_KEYS);
@@ -167,7 +173,8 @@ impl Routing {
             .unwrap_or(Self::DEFAULT)
     }
 
-    /// Reads the NAT and gateway mode keys of an API body that has already passed [`Network::from_json`].
+    /// Reads the NAT and gateway mode keys of an API body that has already passed
+    /// [`Network::from_json`].
     pub fn from_json(json: serde_json::Value) -> Self {
         Self::from_node(&Node::from_json(json))
     }
@@ -195,7 +202,8 @@ impl Routing {
         self.policy.clone().or_else(|| Some(Arc::new(Policy::from_acl(network.acl.as_ref()?))))
     }
 
-    /// The host's devices from which the targets of published ports are reached without NAT. `None` stands for all devices.
+    /// The host's devices from which the targets of published ports are reached without NAT. `None`
+    /// stands for all devices.
     pub fn direct_inputs(&self) -> impl Iterator<Item = Option<&str>> {
         let trusted = self.trusted_devices.iter().map(|device| Some(device.as_str()));
         self.direct_routing.then_some(None).into_iter().chain(trusted)
@@ -246,7 +254,8 @@ impl Routing {
         self.snat.iter().copied().find(|address| address.is_ipv4() == is_v4)
     }
 
-    /// Adds the non-default settings to a network's JSON. Defaults are omitted, because older versions of heddle reject these keys.
+    /// Adds the non-default settings to a network's JSON. Defaults are omitted, because older
+    /// versions of heddle reject these keys.
     pub fn add_to_json(&self, json: &mut serde_json::Value) {
         for (key, mode) in MODE_KEYS.into_iter().zip(self.gateway_modes) {
             if mode != GatewayMode::Nat {

@@ -52,12 +52,14 @@ impl Subnet {
     }
 }
 
-/// Whether the first address of a prefix is a reserved network address instead of a usable host address.
+/// Whether the first address of a prefix is a reserved network address instead of a usable host
+/// address.
 fn has_network_address(prefix: &IpNet) -> bool {
     prefix.max_prefix_len() - prefix.prefix_len() > 1
 }
 
-/// The format of a subnet: a prefix that overlaps no special-purpose block, such as loopback or multicast.
+/// The format of a subnet: a prefix that overlaps no special-purpose block, such as loopback or
+/// multicast.
 pub(crate) const SUBNET: Format<IpNet> = Format::new(IP_PREFIX.shape, |node| {
     let prefix = (IP_PREFIX.parse)(node)?;
     match special_purpose_block(&prefix) {

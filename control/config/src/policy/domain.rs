@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A name such as `example.org`; `*.example.org` for the names below it, at any depth; or `*` for all names.
+/// A name such as `example.org`; `*.example.org` for the names below it, at any depth; or `*` for
+/// all names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Domain(String);
 

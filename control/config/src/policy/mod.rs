@@ -1,4 +1,5 @@
-//! The access policy of an endpoint or a network: the key `acl`, and the keys that say how its rules apply.
+//! The access policy of an endpoint or a network: the key `acl`, and the keys that say how its
+//! rules apply.
 
 mod domain;
 pub(crate) mod released;
@@ -19,7 +20,8 @@ pub use domain::Domain;
 pub use rule::{AccessRule, RuleError, protocol_word};
 pub use subject::{Selection, Subject, Zone};
 
-/// The rules of one endpoint or network, with their settings. An endpoint takes a setting that is `None` from its network.
+/// The rules of one endpoint or network, with their settings. An endpoint takes a setting that is
+/// `None` from its network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Policy {
@@ -42,7 +44,8 @@ pub enum Scope {
     Endpoint,
     /// A plain name stands for `service:NAME`.
     Container,
-    /// As `Container`, and the container's devices in the swarm's `ingress` and `docker_gwbridge` are closed.
+    /// As `Container`, and the container's devices in the swarm's `ingress` and `docker_gwbridge`
+    /// are closed.
     Task,
 }
 
@@ -70,12 +73,14 @@ impl Policy {
         }
     }
 
-    /// The policy of a [`Port`](crate::Port) or a [`Network`](crate::Network) that has only this `acl`.
+    /// The policy of a [`Port`](crate::Port) or a [`Network`](crate::Network) that has only this
+    /// `acl`.
     pub fn from_acl(acl: &[Rule]) -> Self {
         Self { rules: Some(acl.iter().map(AccessRule::from).collect()), ..Self::default() }
     }
 
-    /// The `acl` of a [`Port`](crate::Port) or a [`Network`](crate::Network). Where [`Rule`] cannot express the policy, it allows less.
+    /// The `acl` of a [`Port`](crate::Port) or a [`Network`](crate::Network). Where [`Rule`] cannot
+    /// express the policy, it allows less.
     pub(crate) fn to_acl(&self) -> Option<Vec<Rule>> {
         Some(self.rules.as_ref()?.iter().filter_map(Rule::at_most).collect())
     }

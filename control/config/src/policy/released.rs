@@ -1,5 +1,5 @@
-//! The rules in the `acl` fields of [`Port`](crate::Port) and [`Network`](crate::Network). These types cannot grow, so heddle itself
-//! uses [`AccessRule`], and converts.
+//! The rules in the `acl` fields of [`Port`](crate::Port) and [`Network`](crate::Network). These
+//! types cannot grow, so heddle itself uses [`AccessRule`], and converts.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -28,7 +28,8 @@ pub struct Rule {
 /// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RuleTarget {
-    /// Any address. In an endpoint's rule, `from any` and `to any` also select the direction, which an omitted `from` or `to` does not.
+    /// Any address. In an endpoint's rule, `from any` and `to any` also select the direction, which
+    /// an omitted `from` or `to` does not.
     Any,
     /// The addresses of a prefix.
     Prefix(IpNet),
@@ -59,7 +60,8 @@ pub enum BadRule {
 }
 
 impl Rule {
-    /// The same rule if this type can express it. Otherwise a `deny` is widened to any address, and an `allow` is omitted.
+    /// The same rule if this type can express it. Otherwise a `deny` is widened to any address, and
+    /// an `allow` is omitted.
     pub(super) fn at_most(rule: &AccessRule) -> Option<Self> {
         if rule.allows && !rule.subjects().all(Subject::is_basic) {
             return None;

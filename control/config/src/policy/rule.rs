@@ -54,7 +54,8 @@ pub fn protocol_word(number: u8) -> String {
 }
 
 impl AccessRule {
-    /// Parses at least one rule. A further one begins after a semicolon, or with a line's `allow` or `deny`.
+    /// Parses at least one rule. A further one begins after a semicolon, or with a line's `allow`
+    /// or `deny`.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, RuleError> {
         let mut rules: Vec<String> = Vec::new();
         for part in text.split(';') {

@@ -1,4 +1,5 @@
-//! The sources and destinations of access rules. No spelling needs a comma or an upper-case letter, which Docker's `--network` does not keep.
+//! The sources and destinations of access rules. No spelling needs a comma or an upper-case letter,
+//! which Docker's `--network` does not keep.
 
 use std::fmt::{self, Write};
 use std::net::IpAddr;
@@ -27,7 +28,8 @@ pub enum Subject {
     Zone(Zone),
     /// Containers, on any host.
     Containers(Selection),
-    /// `domain:NAME[@ADDRESSES]`: what the endpoint has resolved these names to, as far as it is in a zone, a prefix or `any`.
+    /// `domain:NAME[@ADDRESSES]`: what the endpoint has resolved these names to, as far as it is in
+    /// a zone, a prefix or `any`.
     Domain(Domain, Option<Box<Subject>>),
 }
 
@@ -49,7 +51,8 @@ pub enum Zone {
 pub enum Selection {
     /// `service:[PROJECT/]NAME`.
     Service {
-        /// `None` is the project of the endpoint that applies the rule, and an empty name is no project.
+        /// `None` is the project of the endpoint that applies the rule, and an empty name is no
+        /// project.
         project: Option<String>,
         /// The service's name in its project. Without a project, also a container's name or alias.
         name: String,

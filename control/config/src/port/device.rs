@@ -28,7 +28,8 @@ keywords!(DeviceKind {
     "pcap" => Pcap,
 });
 
-/// The format of a network namespace: a path if the value contains a slash, and otherwise a name under `/run/netns`.
+/// The format of a network namespace: a path if the value contains a slash, and otherwise a name
+/// under `/run/netns`.
 pub(super) const NETNS: Format<Netns> = Format::new(
     Shape::text("a network namespace name or absolute path", "web-1", "^(/.*|[^ /]+)$"),
     |node| {

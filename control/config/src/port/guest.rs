@@ -1,7 +1,7 @@
 //! A guest: a `[[port]]` table or an endpoint with `kind = "guest"`.
 //!
-//! A guest has a TAP, which heddle creates for a hypervisor, and an endpoint on that TAP. The endpoint has the guest's addresses only
-//! while the guest is on this host.
+//! A guest has a TAP, which heddle creates for a hypervisor, and an endpoint on that TAP. The
+//! endpoint has the guest's addresses only while the guest is on this host.
 
 use base::hash::fnv1a;
 use dataplane::ids::MacAddr;
@@ -89,7 +89,8 @@ impl Guest {
         })?
     }
 
-    /// Reads the guest's own keys. A movable guest has only the addresses that every host's definition lists.
+    /// Reads the guest's own keys. A movable guest has only the addresses that every host's
+    /// definition lists.
     pub(super) fn read(fields: &mut Fields<'_>, mut port: Port) -> Self {
         let mobility = match (fields.explicit(Keys::movable), fields.get(Keys::standby)) {
             (Some(false), true) => {
@@ -157,7 +158,8 @@ impl Guest {
         self.port.mac.unwrap_or_else(|| default_mac(network, addresses, &self.port.name))
     }
 
-    /// The endpoint while the guest is elsewhere. It keeps the TAP open, and has none of the guest's addresses and aliases.
+    /// The endpoint while the guest is elsewhere. It keeps the TAP open, and has none of the
+    /// guest's addresses and aliases.
     pub fn standby_port(&self) -> Port {
         let mac = crate::network::mac::derive_mac([], &format!("standby {}", self.port.name), 0);
         Port { addresses: Vec::new(), aliases: Vec::new(), mac: Some(mac), ..self.port.clone() }

@@ -31,22 +31,22 @@ keys! {
     network: String = NAME, required: "a network's name", json: port.network;
     /// Name of the endpoint, unique across all networks.
     name: String = NAME, required: "the port's name", json: port.name;
-    /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a device for a
-    /// container engine to move; veth: heddle creates a veth pair and keeps one end; device: an
-    /// existing device, left unchanged; guest: heddle creates a TAP device for a [virtual
-    /// machine](../guide/guests.md); memory and pcap: for tests and `heddle replay`.
+    /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a
+    /// device for a container engine to move; veth: heddle creates a veth pair and keeps one end;
+    /// device: an existing device, left unchanged; guest: heddle creates a TAP device for a
+    /// [virtual machine](../guide/guests.md); memory and pcap: for tests and `heddle replay`.
     kind: DeviceKind = DeviceKind::FORMAT,
         required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"guest\", \"memory\" or \"pcap\"",
         json: port.device.kind();
-    /// I/O backend of a veth or existing device. A handover port is a veth if this is set, and a TAP
-    /// device otherwise.
+    /// I/O backend of a veth or existing device. A handover port is a veth if this is set, and a
+    /// TAP device otherwise.
     io: Io = Io::FORMAT, default: "auto", json: port.device.io();
     /// Network namespace that the TAP device or veth end is moved to; required for both. For an
-    /// existing device, the namespace that it is in, by default the one heddle runs in. It is a name
-    /// under /run/netns, or a path such as /proc/1234/ns/net.
+    /// existing device, the namespace that it is in, by default the one heddle runs in. It is a
+    /// name under /run/netns, or a path such as /proc/1234/ns/net.
     netns: Netns = NETNS, json: text::opt_string(port.device.netns());
-    /// Name of the device in that namespace. Required for the kinds device and handover. A guest's TAP is
-    /// named `hdv-NAME` by default.
+    /// Name of the device in that namespace. Required for the kinds device and handover. A guest's
+    /// TAP is named `hdv-NAME` by default.
     device: String = DEVICE_NAME, default: "eth0", json: port.device.name();
     /// The endpoint's IP addresses. One is allocated for each IP version that is not listed, except
     /// on a handover port that lists any address.
@@ -70,8 +70,8 @@ keys! {
     acl_scope: Scope = Scope::FORMAT, default: "endpoint";
     /// Log what the rules would deny, and deny nothing. The default is the network's setting.
     acl_audit: bool = BOOLEAN;
-    /// Forward only the DNS names that a [domain rule](policy.md#domains) allows. The default is the
-    /// network's setting, or else true if there is such a rule.
+    /// Forward only the DNS names that a [domain rule](policy.md#domains) allows. The default is
+    /// the network's setting, or else true if there is such a rule.
     dns_filter: bool = BOOLEAN;
     /// DSCP set on the endpoint's outgoing packets, also between hosts. By default the endpoint's
     /// own marks are trusted.
@@ -89,8 +89,8 @@ keys! {
     /// Number of queues with which the hypervisor opens a guest's TAP.
     queues: u16 = integer!(1, 256), default: 1;
 
-    /// Let a guest [migrate](../guide/guests.md#migration) to a host that has it as `standby`. It then has
-    /// only the addresses in `address`.
+    /// Let a guest [migrate](../guide/guests.md#migration) to a host that has it as `standby`. It
+    /// then has only the addresses in `address`.
     movable: bool = BOOLEAN, default: false;
 
     /// Prepare a guest's arrival from another host. The port takes the guest's addresses with its

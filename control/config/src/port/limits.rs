@@ -39,7 +39,8 @@ const BURSTS_PER_SECOND: u64 = 100;
 const MIN_BURST_BYTES: u64 = 2 << 16;
 const MIN_BURST_PACKETS: u64 = 64;
 
-/// The minimum rate limit in bits per second. At a lower rate, one packet would take seconds to pass.
+/// The minimum rate limit in bits per second. At a lower rate, one packet would take seconds to
+/// pass.
 const MIN_BIT_RATE: u64 = 8_000;
 
 pub(crate) enum Rate {
@@ -51,8 +52,8 @@ keys! {
     pub(super) const LIMITS: "limits";
     struct LimitsKeys for limits: Limits;
 
-    /// Rate limit for each direction, in bits per second, packets per second or both. Excess packets
-    /// are queued, and dropped if the delay would be long.
+    /// Rate limit for each direction, in bits per second, packets per second or both. Excess
+    /// packets are queued, and dropped if the delay would be long.
     rate: Rate = list(&RATE_FORMAT);
     /// Burst size. Defaults to 10ms of traffic at the rate limit, and at least 128KiB.
     burst: Size = BURST_FORMAT;

@@ -37,7 +37,8 @@ keys! {
     snaplen: Size = SNAPLEN, json: text::opt_string(mirror.snaplen.map(|bytes| Size(bytes.into())));
 }
 
-/// The format of `mirror_to`: either the destination port's name, or a table that can also set a filter and a snap length.
+/// The format of `mirror_to`: either the destination port's name, or a table that can also set a
+/// filter and a snap length.
 pub(super) const MIRROR_TO: Format<String> =
     Format::new(Shape::AnyOf(&[NAME.shape, Shape::Table(&MIRROR)]), NAME.parse);
 

@@ -43,8 +43,8 @@ pub struct Port {
     pub addresses: Vec<Address>,
     /// Whether heddle allocates IP addresses for this port.
     pub allocate: bool,
-    /// Whether explicit addresses are assigned even if they were recently released and are still quarantined; for callers with their own
-    /// IPAM.
+    /// Whether explicit addresses are assigned even if they were recently released and are still
+    /// quarantined; for callers with their own IPAM.
     pub reuse: bool,
     /// The MAC address; `None` derives it from the IP address.
     pub mac: Option<MacAddr>,
@@ -52,8 +52,8 @@ pub struct Port {
     pub aliases: Vec<String>,
     /// The rate limits.
     pub limits: Limits,
-    /// The endpoint's access rules; with `None`, only the network's apply. It is derived from the [`Policy`], and allows
-    /// less than one that is not [basic](Policy::is_basic).
+    /// The endpoint's access rules; with `None`, only the network's apply. It is derived from the
+    /// [`Policy`], and allows less than one that is not [basic](Policy::is_basic).
     pub acl: Option<Vec<Rule>>,
     /// The DSCP set on outgoing packets; `None` keeps the endpoint's marks.
     pub dscp: Option<Dscp>,
@@ -105,8 +105,9 @@ impl Port {
         fields.is_valid().then_some(port)
     }
 
-    /// Whether heddle may allocate addresses in addition to the explicit ones. This is false if a container engine manages the device and
-    /// has specified an address, because the engine would not configure any others.
+    /// Whether heddle may allocate addresses in addition to the explicit ones. This is false if a
+    /// container engine manages the device and has specified an address, because the engine would
+    /// not configure any others.
     pub fn takes_more(&self) -> bool {
         self.allocate && (self.addresses.is_empty() || !self.device.is_an_engines())
     }

@@ -1,4 +1,5 @@
-//! The selectors of an endpoint: the labels of its container, by which services choose their backends.
+//! The selectors of an endpoint: the labels of its container, by which services choose their
+//! backends.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -11,7 +12,8 @@ use crate::document::{Fields, Format, Node, Table, keys, list, table};
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
-/// An endpoint's labels, each in the form of [`label_alias`](crate::container::label_alias). They are not DNS names, and may hold secrets.
+/// An endpoint's labels, each in the form of [`label_alias`](crate::container::label_alias). They
+/// are not DNS names, and may hold secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Selectors(Vec<String>);
 
@@ -35,7 +37,8 @@ impl Selectors {
     /// The key in an endpoint's API body.
     pub const KEY: &str = ApiKeys::selectors.spec.name;
 
-    /// Reads the selectors of an API body that has already passed [`Port::from_json`](super::Port::from_json).
+    /// Reads the selectors of an API body that has already passed
+    /// [`Port::from_json`](super::Port::from_json).
     pub fn from_json(body: &Value) -> Self {
         let items = match &body[Self::KEY] {
             Value::Array(items) => items,

@@ -1,5 +1,5 @@
-//! Descriptions of configuration tables and keys, independent of their Rust types. Error messages, the JSON schema, `heddle.toml(5)` and
-//! the manual's key tables are generated from them.
+//! Descriptions of configuration tables and keys, independent of their Rust types. Error messages,
+//! the JSON schema, `heddle.toml(5)` and the manual's key tables are generated from them.
 
 pub(crate) mod shape;
 mod suggest;
@@ -17,7 +17,8 @@ pub struct Schema {
     pub(crate) keys: &'static [KeySpec],
     /// Keys reserved for a later version, which this version rejects as not supported.
     pub(crate) reserved_keys: &'static [&'static str],
-    /// The shape of a scalar that may replace this table in a list, such as `80` for a service port.
+    /// The shape of a scalar that may replace this table in a list, such as `80` for a service
+    /// port.
     pub(crate) short_form: Option<Shape>,
 }
 

@@ -1,4 +1,5 @@
-//! Shapes: the type and range of a configuration key's value, as far as JSON Schema can express them.
+//! Shapes: the type and range of a configuration key's value, as far as JSON Schema can express
+//! them.
 
 use std::fmt;
 

@@ -6,7 +6,8 @@ pub(crate) fn closest_match<'c>(
     word: &str,
     candidates: impl Iterator<Item = &'c str>,
 ) -> Option<&'c str> {
-    // Long words get no suggestion: no key is that long, and the edit distance takes time proportional to the product of the lengths.
+    // Long words get no suggestion: no key is that long, and the edit distance takes time
+    // proportional to the product of the lengths.
     let word_len = word.chars().take(64).count();
     if word_len == 64 {
         return None;

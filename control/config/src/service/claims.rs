@@ -1,8 +1,9 @@
 //! An index of published port ranges that finds conflicts in time independent of their lengths.
 //!
 //! Two listeners may share a protocol and port only if both have `mode = "host"` and an address,
-//! and the addresses do not overlap. The exception is a *shared* port, which reaches its backends through
-//! several networks: a service in each of them lists it. Only a cluster defines those, for a swarm's services.
+//! and the addresses do not overlap. The exception is a *shared* port, which reaches its backends
+//! through several networks: a service in each of them lists it. Only a cluster defines those, for
+//! a swarm's services.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,10 +14,12 @@ use super::listener::Listener;
 /// The host address on which a port is published; `None` reserves the port on all addresses.
 type BindAddress = Option<IpAddr>;
 
-/// Disjoint port ranges, keyed by their first port, each with its last port and the name of the service that owns it.
+/// Disjoint port ranges, keyed by their first port, each with its last port and the name of the
+/// service that owns it.
 type OwnedPortRanges = BTreeMap<u16, (u16, String)>;
 
-/// An index of the published ports in use, with the service that owns each. Listeners without a fixed published port are ignored.
+/// An index of the published ports in use, with the service that owns each. Listeners without a
+/// fixed published port are ignored.
 #[derive(Debug, Clone, Default)]
 pub struct PortClaims {
     ranges_by_bind: BTreeMap<(u8, BindAddress), OwnedPortRanges>,
@@ -67,7 +70,8 @@ impl PortClaims {
         }
     }
 
-    /// Releases the published ports of a service that was inserted. A shared port stays claimed by its other services.
+    /// Releases the published ports of a service that was inserted. A shared port stays claimed by
+    /// its other services.
     pub(crate) fn remove_service(&mut self, service: &Service) {
         for &listener in &service.ports {
             self.remove(listener);
@@ -81,7 +85,8 @@ impl PortClaims {
         }
     }
 
-    /// Returns one of `listener`'s published ports that is already in use, and the name of its owner.
+    /// Returns one of `listener`'s published ports that is already in use, and the name of its
+    /// owner.
     pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
         let ((protocol, scope), first, last) = claimed_range(listener)?;
         let overlap_in = |ranges| find_overlap(ranges, first, last);

@@ -74,13 +74,15 @@ keys! {
 
 serialize_with!(Health, HealthKeys::to_json);
 
-/// The format of a health check's interval or timeout. The minimum of 100 ms gives a backend time to answer before the next check.
+/// The format of a health check's interval or timeout. The minimum of 100 ms gives a backend time
+/// to answer before the next check.
 const CHECK_DURATION: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_millis(100)..=Interval::from_secs(3600);
     values::parse_duration(node, "a duration such as \"2s\"", range)
 });
 
-/// The path of an HTTP health check (RFC 9112, 3.2.1), without characters that would end the request line.
+/// The path of an HTTP health check (RFC 9112, 3.2.1), without characters that would end the
+/// request line.
 const HTTP_PATH: Format<String> =
     Format::new(Shape::text("an HTTP path", "/health", "^/[!-~]*$"), |node| {
         let advice = "start it with `/` and use only printable ASCII characters without spaces";

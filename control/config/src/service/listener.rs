@@ -17,13 +17,15 @@ use crate::schema::shape::Shape;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
 #[display("{} {}", protocol_name(*protocol), self.range_from(*port))]
 pub struct Listener {
-    /// The first port of the service. Backends are contacted on the same port unless they override it.
+    /// The first port of the service. Backends are contacted on the same port unless they override
+    /// it.
     pub port: u16,
     /// TCP, UDP or SCTP.
     pub protocol: u8,
     /// The host port for external clients, if any.
     pub published: Option<Published>,
-    /// The number of consecutive ports in the range, for both the service and the published ports; at least 1.
+    /// The number of consecutive ports in the range, for both the service and the published ports;
+    /// at least 1.
     pub count: u16,
 }
 
@@ -32,9 +34,11 @@ pub struct Listener {
 pub struct Published {
     /// The port; `None` allocates one.
     pub port: Option<u16>,
-    /// Whether the port is published only on hosts that have a backend, which forward only to their local backends.
+    /// Whether the port is published only on hosts that have a backend, which forward only to their
+    /// local backends.
     pub is_local: bool,
-    /// Whether Docker swarm also publishes this port. heddle then receives the port's traffic even though Docker Engine has bound it.
+    /// Whether Docker swarm also publishes this port. heddle then receives the port's traffic even
+    /// though Docker Engine has bound it.
     pub is_swarm: bool,
     /// The host address to publish on. `0.0.0.0` and `::` are all addresses of one IP version, and
     /// `None` is all addresses.
@@ -66,9 +70,9 @@ keys! {
     /// auto, heddle chooses one port. It is published on all host addresses unless one precedes it;
     /// 0.0.0.0 is all IPv4 addresses and [::] all IPv6 addresses.
     published: HostPorts = HOST_PORTS, json: listener.host_ports();
-    /// [Publish the port](services.md#published-ports) on all hosts (ingress), or only on hosts with
-    /// a backend (host). With swarm, all hosts publish it even if a local program, such as Docker
-    /// Engine, has bound it.
+    /// [Publish the port](services.md#published-ports) on all hosts (ingress), or only on hosts
+    /// with a backend (host). With swarm, all hosts publish it even if a local program, such as
+    /// Docker Engine, has bound it.
     mode: PublishMode = PublishMode::FORMAT, default: "ingress",
         json: listener.published.map(Published::mode);
 }
@@ -138,7 +142,8 @@ impl Published {
         mode.keyword()
     }
 
-    /// Reads a listener's `published` and `mode` keys. `target` is the service's port range, which `published` must match in length.
+    /// Reads a listener's `published` and `mode` keys. `target` is the service's port range, which
+    /// `published` must match in length.
     fn read(fields: &mut Fields<'_>, protocol: u8, target: Option<PortRange>) -> Option<Self> {
         let mode = fields.explicit(ListenerKeys::mode);
         if !fields.has("published") && mode.is_some() {
@@ -186,13 +191,15 @@ impl Listener {
         self.port..=self.range_from(self.port).last()
     }
 
-    /// The published host ports; `None` if the listener is not published or its port is not allocated yet.
+    /// The published host ports; `None` if the listener is not published or its port is not
+    /// allocated yet.
     pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
         let first_port = self.published?.port?;
         Some(first_port..=self.range_from(first_port).last())
     }
 
-    /// Whether the two listeners publish the same target at explicit host ports, so that one service may have both.
+    /// Whether the two listeners publish the same target at explicit host ports, so that one
+    /// service may have both.
     pub(crate) fn shares_target_with(self, other: Self) -> bool {
         let Some((first, second)) = self.published.zip(other.published) else { return false };
         self.protocol == other.protocol
@@ -218,7 +225,8 @@ impl Listener {
     }
 }
 
-/// If `published` and `target` have different numbers of ports, describes a valid `published` value for the error message.
+/// If `published` and `target` have different numbers of ports, describes a valid `published` value
+/// for the error message.
 fn length_mismatch(target: PortRange, published: HostPorts) -> Option<String> {
     match (target.count, published.ports) {
         (1, None) => None,

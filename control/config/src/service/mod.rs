@@ -107,7 +107,8 @@ impl Service {
         self.ports.iter().any(|port| port.published.is_some())
     }
 
-    /// Stops publishing the listeners that `is_selected` accepts. Their targets stay open at the virtual IP addresses.
+    /// Stops publishing the listeners that `is_selected` accepts. Their targets stay open at the
+    /// virtual IP addresses.
     pub fn unpublish(&mut self, is_selected: impl Fn(&Listener) -> bool) {
         let target = |listener: &Listener| (listener.protocol, listener.port);
         let others = self.ports.iter().filter(|listener| !is_selected(listener));
@@ -122,7 +123,8 @@ impl Service {
         });
     }
 
-    /// The listeners at the virtual IP addresses. Of several that publish the same target, only the first is one.
+    /// The listeners at the virtual IP addresses. Of several that publish the same target, only the
+    /// first is one.
     pub fn distinct_listeners(listeners: &[Listener]) -> impl Iterator<Item = &Listener> {
         let is_repeated = |index: usize, listener: &Listener| {
             listener.published.is_some()
@@ -134,7 +136,8 @@ impl Service {
             .map(|(_, item)| item)
     }
 
-    /// Whether the service only publishes ports of a single container, as `docker run -p` does, and so needs no load balancing.
+    /// Whether the service only publishes ports of a single container, as `docker run -p` does, and
+    /// so needs no load balancing.
     pub fn is_container_port(&self) -> bool {
         self.mode == Mode::Dnsrr
             && self.is_published()

@@ -12,7 +12,8 @@ fn parse_port(port: &Value) -> Result<Listener, String> {
     service.map(|service| service.ports[0]).map_err(|problems| problems[0].to_string())
 }
 
-/// Validates a configuration with one service for each TOML fragment, and returns the error report, if any.
+/// Validates a configuration with one service for each TOML fragment, and returns the error report,
+/// if any.
 fn error_report(services: &[&str]) -> Option<String> {
     let service_toml = |(index, keys): (usize, &&str)| {
         format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")

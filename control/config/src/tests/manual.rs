@@ -1,4 +1,5 @@
-//! Generates the key tables of `docs/reference/configuration.md`, and tests that the committed page is current.
+//! Generates the key tables of `docs/reference/configuration.md`, and tests that the committed page
+//! is current.
 
 use std::{env, fs};
 
@@ -6,7 +7,8 @@ use crate::file::ROOT;
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
-const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+const MANUAL_PATH: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
 const END_MARKER: &str = "<!-- end -->";
 
 #[test]

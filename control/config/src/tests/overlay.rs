@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A valid overlay configuration of 25 lines. The arguments are extra keys for `[underlay]` (the first table), the network `web` and the
-/// remote endpoint (the last table).
+/// A valid overlay configuration of 25 lines. The arguments are extra keys for `[underlay]` (the
+/// first table), the network `web` and the remote endpoint (the last table).
 fn overlay(underlay: &str, network: &str, remote: &str) -> String {
     format!(
         "[underlay]\ndevice = \"eth0\"\n{underlay}\n\
@@ -59,7 +59,8 @@ fn absent_underlay_and_overlay_keys_get_their_defaults() {
     let unknown_neighbor = UnknownNeighbor::Flood;
     let overlay = Overlay { vni: None, unknown_neighbor, encrypted: false, derives_mtu: true };
     assert_eq!(web.overlay, Some(overlay));
-    // In an overlay, unlike on a physical LAN, the gateway takes the subnet's first address on every host.
+    // In an overlay, unlike on a physical LAN, the gateway takes the subnet's first address on
+    // every host.
     assert_eq!(web.subnets[0].gateway, Some("10.0.9.1".parse().unwrap()));
     assert_eq!(web.to_json()["mtu"], "auto");
 }
@@ -73,7 +74,8 @@ fn remote_endpoint_mac_defaults_to_one_derived_from_its_ip_address() {
     assert_eq!(mac_of(REMOTE), "02:42:0a:00:09:46");
     assert_eq!(mac_of("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
     assert_eq!(mac_of("mac = \"02:00:00:00:00:03\""), "02:00:00:00:00:03");
-    // The MAC address does not depend on the endpoint's name, because names may repeat across hosts.
+    // The MAC address does not depend on the endpoint's name, because names may repeat across
+    // hosts.
     let mac_with_name = |name: &str| mac_of(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
     assert_eq!(mac_with_name("x"), mac_with_name("y"));
 }

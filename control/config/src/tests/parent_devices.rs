@@ -148,7 +148,8 @@ fn networks_on_one_parent_must_use_different_vlans() {
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
     let message = error_for(&[&trunk, &subtrunk.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
-    // The untagged network and the VLAN 1 network conflict once a trunk makes VLAN 1 native, whichever is defined last.
+    // The untagged network and the VLAN 1 network conflict once a trunk makes VLAN 1 native,
+    // whichever is defined last.
     let message = error_for(&[&trunk, &vlan1, &untagged], "parent");
     assert!(message.contains("(set by `trunk`) belongs to network `one`"), "{message}");
     let message = error_for(&[&trunk, &untagged, &vlan1], "vlan");

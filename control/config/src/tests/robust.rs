@@ -67,7 +67,8 @@ fn mutate(text: String, mutation: &Mutation) -> String {
     lines.join("\n")
 }
 
-/// Parses `text`. If it is valid, checks that its objects round-trip through JSON; otherwise, that each error points at a line of the text.
+/// Parses `text`. If it is valid, checks that its objects round-trip through JSON; otherwise, that
+/// each error points at a line of the text.
 fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
     match parse(text) {
         Ok(config) => {

@@ -227,8 +227,8 @@ fn example_configurations_cover_every_setting_and_are_valid() {
     assert_eq!(missing_keys.len(), 0, "keys without an example");
 }
 
-/// Both the parser and the JSON schema must reject values of the wrong type, which proves that the parser reads every key. The parser must
-/// accept the schema's keywords, range limits and examples.
+/// Both the parser and the JSON schema must reject values of the wrong type, which proves that the
+/// parser reads every key. The parser must accept the schema's keywords, range limits and examples.
 #[test]
 fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
     let wrong_type_values = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
@@ -285,7 +285,8 @@ fn assert_values_agree(example: &Value, shape: Shape, pointer: &str) {
     }
 }
 
-/// For each key with a default, omitting the key must equal writing the default in at least one example configuration.
+/// For each key with a default, omitting the key must equal writing the default in at least one
+/// example configuration.
 #[test]
 fn omitted_keys_equal_their_documented_defaults() {
     let parse_config = |document: &Value| {
@@ -308,7 +309,8 @@ fn omitted_keys_equal_their_documented_defaults() {
     assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
-/// Checks the TOML blocks in the docs and the fuzz corpus. Conflicts between objects are ignored, because many examples are fragments.
+/// Checks the TOML blocks in the docs and the fuzz corpus. Conflicts between objects are ignored,
+/// because many examples are fragments.
 #[test]
 fn json_schema_accepts_the_examples_in_the_docs_and_fuzz_corpus() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");

@@ -97,7 +97,8 @@ fn vip_is_auto_allocated_except_with_dns_round_robin_or_on_overlays() {
     assert!(!dnsrr.services[0].is_allocated());
     let dnsrr_with_vip = service(&format!("{PORT_80}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
     assert_rejected(&dnsrr_with_vip, 10, 1, "service[0].vip", Kind::Conflict);
-    // A VIP needs a gateway to answer ARP for it. On an overlay it must be explicit, because each host would allocate a different one.
+    // A VIP needs a gateway to answer ARP for it. On an overlay it must be explicit, because each
+    // host would allocate a different one.
     let toml = service(PORT_80);
     let no_subnets = toml.replace("subnets = [\"10.0.9.0/24\"]\n", "");
     assert_rejected(&no_subnets, 6, 11, "service[0].network", Kind::Conflict);
@@ -154,7 +155,8 @@ fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
     assert_eq!(published_of(&auto_port), ingress_port(None));
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
-    // On an overlay, each host would allocate a different published port, so `auto` is allowed only in host mode.
+    // On an overlay, each host would allocate a different published port, so `auto` is allowed only
+    // in host mode.
     let overlay_toml =
         auto_port.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
     assert_reported(&overlay_toml, "the same on every host");

@@ -13,10 +13,12 @@ use crate::units::{Interval, Size};
 /// The default TCP port of the key exchange (`[encryption] port`).
 pub const KEY_EXCHANGE_PORT: u16 = 7947;
 
-/// The maximum number of packets per key, far below the 2^64 at which extended sequence numbers wrap.
+/// The maximum number of packets per key, far below the 2^64 at which extended sequence numbers
+/// wrap.
 const MAX_KEY_PACKETS: u64 = 1 << 40;
-/// The maximum number of bytes per key. At 2^44 blocks, an attacker's chance of distinguishing AES-GCM from random data is below 2^-40
-/// (Luykx and Paterson, *Limits on Authenticated Encryption Use in TLS*, 2017).
+/// The maximum number of bytes per key. At 2^44 blocks, an attacker's chance of distinguishing
+/// AES-GCM from random data is below 2^-40 (Luykx and Paterson, *Limits on Authenticated Encryption
+/// Use in TLS*, 2017).
 const MAX_BYTES: Size = Size(1 << 48);
 
 /// The settings of the key exchange.
@@ -28,14 +30,15 @@ pub struct Encryption {
     pub policy: KeyPolicy,
 }
 
-/// The outbound cipher, and the limits at which SAs are rekeyed. If rekeying fails, an SA expires at
-/// twice the limit.
+/// The outbound cipher, and the limits at which SAs are rekeyed. If rekeying fails, an SA expires
+/// at twice the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyPolicy {
     /// The cipher of outbound packets. Each peer chooses its own.
     pub cipher: Cipher,
-    /// Whether ESP is encapsulated in UDP. If either host requests that, it applies in both directions. `None` uses raw
-    /// ESP, and falls back to UDP for peers from which no raw ESP arrives.
+    /// Whether ESP is encapsulated in UDP. If either host requests that, it applies in both
+    /// directions. `None` uses raw ESP, and falls back to UDP for peers from which no raw ESP
+    /// arrives.
     pub udp_encap: Option<bool>,
     /// The maximum key age. Rekeying starts up to a tenth earlier, to spread it over time.
     pub time: Duration,
@@ -73,8 +76,8 @@ keys! {
     bytes: Option<Size> = BYTES_OR_AUTO, default: "auto";
 }
 
-/// The format of the maximum key age. It has a lower bound because each rekeying costs both hosts a handshake, and an upper bound because a
-/// stolen key decrypts all traffic recorded under it.
+/// The format of the maximum key age. It has a lower bound because each rekeying costs both hosts a
+/// handshake, and an upper bound because a stolen key decrypts all traffic recorded under it.
 const KEY_AGE_FORMAT: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(30 * 86_400);
     values::parse_in_range(node, "a duration such as \"12h\"", range, "from \"1s\" to \"30d\"")
@@ -110,7 +113,8 @@ impl Encryption {
 }
 
 impl KeyPolicy {
-    /// Reads the rekeying limits from the `rotate` table. `cipher` and `udp_encap` get their defaults.
+    /// Reads the rekeying limits from the `rotate` table. `cipher` and `udp_encap` get their
+    /// defaults.
     fn read_limits(fields: &mut Fields<'_>) -> Self {
         Self {
             cipher: EncryptionKeys::cipher.default(),

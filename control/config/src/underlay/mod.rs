@@ -18,8 +18,8 @@ pub struct Underlay {
     pub device: String,
     /// This host's underlay address; `None` uses the device's.
     pub address: Option<IpAddr>,
-    /// On a dual-stack underlay, this host's address of the second IP version, which serves only published ports; `None` uses the device's,
-    /// if any.
+    /// On a dual-stack underlay, this host's address of the second IP version, which serves only
+    /// published ports; `None` uses the device's, if any.
     pub other: Option<IpAddr>,
     /// The address advertised to other hosts from behind NAT, of the same IP version as `address`.
     pub advertise: Option<IpAddr>,
@@ -30,9 +30,11 @@ pub struct Underlay {
     /// The maximum outer packet size on the path to every peer, including the IP header; `None` is
     /// the device's MTU.
     pub mtu: Option<Mtu>,
-    /// Whether AF_XDP and flow offload compute outer UDP checksums over IPv4. With IPv6 or UDP sockets, checksums are always computed.
+    /// Whether AF_XDP and flow offload compute outer UDP checksums over IPv4. With IPv6 or UDP
+    /// sockets, checksums are always computed.
     pub udp_checksum: bool,
-    /// Obsolete and ignored: in earlier versions, this made egress traffic bypass the host's kernel.
+    /// Obsolete and ignored: in earlier versions, this made egress traffic bypass the host's
+    /// kernel.
     pub masquerade: bool,
     /// Direct server return: replies to clients of published ports leave through this device,
     /// whichever host received the request. The network must allow other hosts' source addresses.
@@ -57,13 +59,13 @@ keys! {
     pub(crate) const UNDERLAY: "[underlay]";
     struct UnderlayKeys for underlay: Underlay;
 
-    /// Device that reaches the other hosts. By default [heddle chooses it](overlays.md#the-underlays-device).
-    /// It cannot also be a port. It can be a network's [parent](vlans.md), unless that network sets
-    /// io = "af_xdp".
+    /// Device that reaches the other hosts. By default [heddle chooses
+    /// it](overlays.md#the-underlays-device). It cannot also be a port. It can be a network's
+    /// [parent](vlans.md), unless that network sets io = "af_xdp".
     device: String = DEVICE_NAME;
     /// This host's underlay address. Defaults to the device's first address of the peers' IP
-    /// version. A second address in a list must be of the other IP version and is used for published
-    /// ports.
+    /// version. A second address in a list must be of the other IP version and is used for
+    /// published ports.
     address: IpAddr = list(&UNDERLAY_ADDRESS);
     /// Address advertised to other cluster hosts when this host is behind NAT. Must be of the same
     /// IP version as `address`.
@@ -90,7 +92,8 @@ keys! {
 const VXLAN_PORT: u16 = 4789;
 
 impl Underlay {
-    /// The name of the device. `None` leaves the choice to heddle: the device of the swarm's data path, or else of the default route.
+    /// The name of the device. `None` leaves the choice to heddle: the device of the swarm's data
+    /// path, or else of the default route.
     pub fn named_device(&self) -> Option<&str> {
         Some(&*self.device).filter(|name| !name.is_empty())
     }

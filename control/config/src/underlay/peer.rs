@@ -17,11 +17,13 @@ use crate::schema::shape::Shape;
 /// Another host that shares overlay networks with this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The peer's name. It is unique among peers, ports and parent devices, because commands accept any of these names.
+    /// The peer's name. It is unique among peers, ports and parent devices, because commands accept
+    /// any of these names.
     pub name: String,
     /// The peer's VXLAN tunnel address.
     pub address: IpAddr,
-    /// On a dual-stack underlay, the peer's address of the second IP version, which serves only published ports.
+    /// On a dual-stack underlay, the peer's address of the second IP version, which serves only
+    /// published ports.
     pub other: Option<IpAddr>,
     /// The fingerprint of the peer's certificate.
     pub fingerprint: Option<Fingerprint>,

@@ -11,7 +11,8 @@ use crate::document::values::{BOOLEAN, CIPHER, NAME, PATH, ValueError};
 use crate::document::{Fields, Format, Value, choice, integer, keys, keywords};
 use crate::schema::shape::Shape;
 
-/// The first SPI that is left to the host kernel's IPsec: heddle's XDP program passes packets with this or a higher SPI to the kernel.
+/// The first SPI that is left to the host kernel's IPsec: heddle's XDP program passes packets with
+/// this or a higher SPI to the kernel.
 pub const FIRST_FOREIGN_SPI: u32 = 1 << 31;
 
 /// A security association (RFC 4301, 4.1) for one direction of one peer, with its key in a file.

@@ -1,7 +1,7 @@
 //! Values with a unit: `"30s"`, `"64KiB"`, `"1Gbps"`, `"1000pps"`.
 //!
-//! Each type round-trips through `to_string` and `parse`. A number may have a fraction, and a space before its
-//! unit; the value is rounded down to the smallest unit.
+//! Each type round-trips through `to_string` and `parse`. A number may have a fraction, and a space
+//! before its unit; the value is rounded down to the smallest unit.
 
 mod spelling;
 
@@ -212,7 +212,8 @@ fn parse_quantity<'t>(
             Err(BadUnit::Ambiguous { text: text.to_owned(), readings })
         }
     }?;
-    // Evaluating the fraction from its last digit (Horner's method) gives the exact result, rounded down.
+    // Evaluating the fraction from its last digit (Horner's method) gives the exact result, rounded
+    // down.
     let scaled_fraction =
         fraction.bytes().rfold(0, |sum, digit| (sum + u64::from(digit - b'0') * scale) / 10);
     let integer = integer.parse::<u64>().ok();

@@ -3,7 +3,8 @@
 pub(super) enum UnitScale {
     /// The unit's size in base units (nanoseconds, bytes, bits or packets).
     Factor(u64),
-    /// Tools disagree on the unit's meaning. The string describes both meanings for the error message.
+    /// Tools disagree on the unit's meaning. The string describes both meanings for the error
+    /// message.
     Ambiguous(String),
 }
 
@@ -47,7 +48,8 @@ pub(super) fn bit_rate_scale(unit: &str) -> Option<UnitScale> {
     let bits_per_unit = match rest {
         "Bps" | "B/s" => 8,
         "bps" | "b/s" => 1,
-        // A bare prefix such as `10M` means bits per second, as in Kubernetes' bandwidth annotations.
+        // A bare prefix such as `10M` means bits per second, as in Kubernetes' bandwidth
+        // annotations.
         "" if unit == "k" || unit.starts_with(char::is_uppercase) => 1,
         _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
         _ => return None,

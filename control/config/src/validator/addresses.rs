@@ -22,7 +22,8 @@ pub(super) struct AddressOwners {
 #[derive(Debug, Clone, Default)]
 pub(super) struct OwnerTable(HashMap<String, NetworkOwners>);
 
-/// Maps each IP and MAC address in one network to a description of the object that uses it, for error messages.
+/// Maps each IP and MAC address in one network to a description of the object that uses it, for
+/// error messages.
 #[derive(Debug, Clone, Default)]
 struct NetworkOwners {
     addresses: HashMap<IpAddr, Arc<str>>,
@@ -86,7 +87,8 @@ impl AddressOwners {
         addresses.iter().enumerate().filter_map(check_entry).collect()
     }
 
-    /// If `address` can't be assigned in `network`, describes a valid address for the error message.
+    /// If `address` can't be assigned in `network`, describes a valid address for the error
+    /// message.
     fn check_address(&self, address: &Address, network: &Network) -> Option<String> {
         let ip = address.ip;
         let Some(subnet) = network.subnet_of(ip) else {

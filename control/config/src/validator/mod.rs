@@ -37,7 +37,8 @@ type DeviceKey = (Option<Netns>, String);
 /// methods fail with all conflicts, whose paths are relative to the object.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectValidator {
-    /// The networks by name. `None` marks a network that failed validation; its ports are not checked against it.
+    /// The networks by name. `None` marks a network that failed validation; its ports are not
+    /// checked against it.
     networks: BTreeMap<String, Option<Network>>,
     port_names: HashSet<String>,
     services: HashSet<String>,
@@ -50,7 +51,8 @@ pub struct ObjectValidator {
 }
 
 impl ObjectValidator {
-    /// A validator that has only this one's remotes, in constant time. Their networks and peers have to be added unchanged.
+    /// A validator that has only this one's remotes, in constant time. Their networks and peers
+    /// have to be added unchanged.
     pub fn remotes_only(&self) -> Self {
         let remote = Arc::clone(&self.ip_owners.remote);
         let ip_owners = AddressOwners { remote, ..AddressOwners::default() };
@@ -101,7 +103,8 @@ impl ObjectValidator {
         Ok(())
     }
 
-    /// Records a network's name even if the network is invalid, so that its ports do not also fail with an unknown network.
+    /// Records a network's name even if the network is invalid, so that its ports do not also fail
+    /// with an unknown network.
     pub(crate) fn declare_network(&mut self, name: &str) {
         self.networks.entry(name.to_owned()).or_insert(None);
     }
@@ -129,7 +132,8 @@ impl ObjectValidator {
         Ok(())
     }
 
-    /// Validates a guest that is on another host, and adds its [standby port](Guest::standby_port). A remote may have its addresses.
+    /// Validates a guest that is on another host, and adds its [standby port](Guest::standby_port).
+    /// A remote may have its addresses.
     pub fn add_standby(&mut self, guest: &Guest) -> Result<(), Vec<Problem>> {
         let remote_owners = std::mem::take(&mut self.ip_owners.remote);
         let result = self.add_port(&guest.port);
@@ -209,7 +213,8 @@ impl ObjectValidator {
         let mut problems =
             self.ip_owners.conflicts(&remote.addresses, network, "address", "remote");
         problems.extend(self.tunnels.check_peer_has_keys(&remote.peer, network));
-        // A default MAC address is derived from the IP address, so after an IP conflict a MAC conflict is not reported as well.
+        // A default MAC address is derived from the IP address, so after an IP conflict a MAC
+        // conflict is not reported as well.
         if remote.mac.is_some() || problems.is_empty() {
             let mac = remote.station(network);
             let key = if remote.mac.is_some() { "mac" } else { "address" };
@@ -297,7 +302,8 @@ impl ObjectValidator {
         self.parents.network_on(name).map(|network| format!("the parent of network `{network}`"))
     }
 
-    /// Looks up the network that an object refers to; `None` if it is invalid or unknown. An unknown name adds an error to `problems`.
+    /// Looks up the network that an object refers to; `None` if it is invalid or unknown. An
+    /// unknown name adds an error to `problems`.
     fn referenced_network(&self, name: &str, problems: &mut Vec<Problem>) -> Option<&Network> {
         let network = self.networks.get(name);
         let names = self.networks.keys().map(String::as_str);

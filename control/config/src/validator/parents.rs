@@ -1,5 +1,6 @@
-//! Validation of networks that share a parent device: VLAN conflicts, I/O backend conflicts, and the MAC address restrictions of AF_XDP,
-//! whose XDP program redirects only frames for known MAC addresses.
+//! Validation of networks that share a parent device: VLAN conflicts, I/O backend conflicts, and
+//! the MAC address restrictions of AF_XDP, whose XDP program redirects only frames for known MAC
+//! addresses.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ struct ParentUsage {
     explicit_io: Option<(Io, String)>,
     /// The number of MAC addresses: one gateway per network, and one per port.
     mac_count: usize,
-    /// The name of a network on this parent that has anti-spoofing off, so that frames for any MAC address must be received.
+    /// The name of a network on this parent that has anti-spoofing off, so that frames for any MAC
+    /// address must be received.
     spoofable_network: Option<String>,
     untagged_owner: Option<String>,
     /// The native VLAN, and the name of the trunk network that sets it.
@@ -67,7 +69,8 @@ impl ParentIndex {
         }
     }
 
-    /// Checks that the parent has room for the MAC address of one more port. The error's key path is relative to the port.
+    /// Checks that the parent has room for the MAC address of one more port. The error's key path
+    /// is relative to the port.
     pub(crate) fn port_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         self.0.get(device).filter(|usage| usage.mac_count >= MAX_MACS)?.af_xdp_network()?;
@@ -117,7 +120,8 @@ impl ParentUsage {
         Some(network)
     }
 
-    /// If this or another network selects AF_XDP for the parent, checks that all MAC addresses stay known and within the limit.
+    /// If this or another network selects AF_XDP for the parent, checks that all MAC addresses stay
+    /// known and within the limit.
     fn af_xdp_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         let reason = if !network.anti_spoof {
@@ -144,7 +148,8 @@ impl ParentUsage {
         Some(conflict(key, reason, expected))
     }
 
-    /// If another network already uses the parent's untagged frames, describes a valid parent for the error message.
+    /// If another network already uses the parent's untagged frames, describes a valid parent for
+    /// the error message.
     fn untagged_conflict(&self, device: &str) -> Option<String> {
         if let Some(network) = &self.untagged_owner {
             let reason = format!("whose untagged frames belong to network `{network}`");

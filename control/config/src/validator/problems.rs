@@ -32,7 +32,8 @@ pub(super) fn unknown_reference<'n>(
     name_conflict(kind, name, format!("the name of a {kind}")).with_advice(advice)
 }
 
-/// The error for a new object of this `kind`, if its name is taken or the `count` of existing objects has reached the limit.
+/// The error for a new object of this `kind`, if its name is taken or the `count` of existing
+/// objects has reached the limit.
 pub(super) fn check_name(kind: &str, name: &str, is_taken: bool, count: usize) -> Option<Problem> {
     if is_taken {
         let expected = format!("a name that no other {kind} has");

@@ -8,7 +8,8 @@ use crate::network::Network;
 use crate::service::{Backend, Listener, Mode, Service};
 
 impl Service {
-    /// Validates the service's ports, backends and VIPs against each other and against its network. Key paths are relative to the service.
+    /// Validates the service's ports, backends and VIPs against each other and against its network.
+    /// Key paths are relative to the service.
     pub(super) fn conflicts(&self, network: &Network) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Some(listener) = self.overlapping_listener() {
@@ -56,7 +57,8 @@ impl Service {
             port.published.is_some_and(|published| published.port.is_none() && !published.is_local)
         };
         if let Some(port) = network.overlay.and(self.ports.iter().find(is_auto_ingress_port)) {
-            // An overlay needs an explicit published port, because each host would allocate a different one.
+            // An overlay needs an explicit published port, because each host would allocate a
+            // different one.
             let expected = "an explicit published port, the same on every host of the overlay \
                 network, or mode = \"host\"";
             problems.push(conflict("ports", format!("\"auto\" for {port}"), expected));
@@ -81,7 +83,8 @@ impl Service {
         listeners.windows(2).find(overlaps).map(|pair| pair[1])
     }
 
-    /// Checks that no backend's own port is so high that the service's longest port range, starting there, would exceed 65535.
+    /// Checks that no backend's own port is so high that the service's longest port range, starting
+    /// there, would exceed 65535.
     fn backend_port_overflow(&self) -> Option<Problem> {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
         let max_port = u16::MAX - count.saturating_sub(1);

@@ -13,7 +13,8 @@ const UNDERLAY_ADVICE: &str = "add [underlay] with the `device` that reaches the
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelIndex {
-    /// The underlay: `None` if there is none, and `Some(None)` if it failed validation, in which case checks against it are skipped.
+    /// The underlay: `None` if there is none, and `Some(None)` if it failed validation, in which
+    /// case checks against it are skipped.
     underlay: Option<Option<Underlay>>,
     /// The peers by name. `None` marks an invalid peer.
     peers: BTreeMap<String, Option<Peer>>,
@@ -29,7 +30,8 @@ impl TunnelIndex {
         self.underlay = Some(underlay);
     }
 
-    /// Records a peer's name even if the peer is invalid, so that its remotes do not also fail with an unknown peer.
+    /// Records a peer's name even if the peer is invalid, so that its remotes do not also fail with
+    /// an unknown peer.
     pub(crate) fn declare_peer(&mut self, name: &str) {
         self.peers.entry(name.to_owned()).or_insert(None);
     }
@@ -47,7 +49,8 @@ impl TunnelIndex {
         (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
     }
 
-    /// Describes the peer or underlay device that has this name, if any. Ports and parent devices must not reuse such a name.
+    /// Describes the peer or underlay device that has this name, if any. Ports and parent devices
+    /// must not reuse such a name.
     pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
         let underlay = self.is_underlay_device(name).then_some("the underlay's device");
         self.is_peer(name).then_some("a peer").or(underlay).map(str::to_owned)
@@ -73,8 +76,8 @@ impl TunnelIndex {
         problems
     }
 
-    /// For an encrypted network, checks that the peer has a fingerprint or static SAs. A peer with static SAs does not negotiate keys, so
-    /// it needs an SA in each direction.
+    /// For an encrypted network, checks that the peer has a fingerprint or static SAs. A peer with
+    /// static SAs does not negotiate keys, so it needs an SA in each direction.
     pub(crate) fn check_peer_has_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
         let peer_spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
         let has_sa = |direction| self.sas.iter().any(|sa| (sa.0, &*sa.1) == (direction, peer));
@@ -95,7 +98,8 @@ impl TunnelIndex {
 
     pub(crate) fn sa_conflicts(&self, sa: &Sa) -> Vec<Problem> {
         let mut problems = Vec::new();
-        // The receiver looks up an SA by SPI, so inbound SPIs must be unique on this host, and outbound SPIs per peer.
+        // The receiver looks up an SA by SPI, so inbound SPIs must be unique on this host, and
+        // outbound SPIs per peer.
         let is_duplicate = |(sa_direction, peer, spi): &&(Direction, String, Spi)| {
             (*sa_direction, *spi) == (sa.direction, sa.spi)
                 && (*sa_direction == Direction::In || *peer == sa.peer)
@@ -163,7 +167,8 @@ impl TunnelIndex {
         problems
     }
 
-    /// If the peer's addresses conflict with the underlay or other peers, describes valid ones for the error message.
+    /// If the peer's addresses conflict with the underlay or other peers, describes valid ones for
+    /// the error message.
     fn address_conflict(&self, peer: &Peer) -> Option<String> {
         let local_addresses =
             self.underlay.iter().flatten().flat_map(|underlay| [underlay.address, underlay.other]);
@@ -180,7 +185,8 @@ impl TunnelIndex {
         (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
-    /// An address that determines the underlay's IP version, from `[underlay]` or else from a peer, and its origin for error messages.
+    /// An address that determines the underlay's IP version, from `[underlay]` or else from a peer,
+    /// and its origin for error messages.
     fn ip_version_source(&self) -> Option<(IpAddr, String)> {
         let local_address = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
         let local_address = local_address.map(|address| (address, "[underlay]".to_owned()));

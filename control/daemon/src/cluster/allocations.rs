@@ -1,5 +1,6 @@
-//! Requests and releases this host's cluster allocations to match its model: published ports, and the address blocks from which it can
-//! assign endpoint addresses even while no manager is reachable.
+//! Requests and releases this host's cluster allocations to match its model: published ports, and
+//! the address blocks from which it can assign endpoint addresses even while no manager is
+//! reachable.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,7 +34,8 @@ const MOVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 
-/// The allocation requests that the daemon sends to the managers in the background, rather than for an API call.
+/// The allocation requests that the daemon sends to the managers in the background, rather than for
+/// an API call.
 #[derive(Default)]
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
@@ -125,7 +127,8 @@ impl ClusterState {
         self.missing_addresses(local, &network, (&static_addresses, needs_allocation))
     }
 
-    /// The allocation that this host lacks for `request`: static addresses, and whether others are to be assigned.
+    /// The allocation that this host lacks for `request`: static addresses, and whether others are
+    /// to be assigned.
     pub(crate) fn missing_addresses(
         &self,
         local: &LocalState,
@@ -173,12 +176,14 @@ impl ClusterState {
 }
 
 impl AllocationRequests {
-    /// Whether any request that the managers refused is due for a retry, or a step of a shortage is.
+    /// Whether any request that the managers refused is due for a retry, or a step of a shortage
+    /// is.
     pub(super) fn is_retry_due(&self) -> bool {
         !self.shortages.is_empty() || self.refused.iter().any(|(_, due)| *due <= Instant::now())
     }
 
-    /// Requests the allocations that this host needs and releases unused ones. Does nothing while earlier requests await a reply.
+    /// Requests the allocations that this host needs and releases unused ones. Does nothing while
+    /// earlier requests await a reply.
     pub(super) fn send_requests(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         if !self.in_flight.is_empty() {
             return;
@@ -205,7 +210,8 @@ impl AllocationRequests {
                 Ok(Err(grant_error)) => self.on_refusal(local, state, request, &grant_error),
                 Ok(Ok(grant)) => {
                     self.refused.retain(|(old, _)| *old != request);
-                    // The managers lease single addresses only when few are left, so this host should keep none in advance.
+                    // The managers lease single addresses only when few are left, so this host
+                    // should keep none in advance.
                     if let (
                         AllocRequest::Lease { network, v6 },
                         Grant::Addresses { first, last, .. },
@@ -235,7 +241,8 @@ impl AllocationRequests {
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {
                 None
             }
-            // The port's allocation was transferred to the cluster together with its service, so there is nothing to release.
+            // The port's allocation was transferred to the cluster together with its service, so
+            // there is nothing to release.
             (AllocRequest::Unpublish { .. }, GrantError::Refused(AllocError::NotHeld)) => return,
             (
                 AllocRequest::Claim { network, address },
@@ -298,7 +305,8 @@ impl AllocationRequests {
 }
 
 impl ClusterState {
-    /// The allocation requests for the overlays and addresses that this host uses. Also returns its unused address blocks.
+    /// The allocation requests for the overlays and addresses that this host uses. Also returns its
+    /// unused address blocks.
     fn network_requests(&mut self, local: &LocalState) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
         let model = local.model();
         let ipam = local.switch.inventory.ipam();
@@ -322,7 +330,8 @@ impl ClusterState {
             } else if !self.shared.must_keep(model, network) {
                 idle.extend(blocks);
             } else {
-                // Lease address blocks only if needed: a block could overlap addresses that Docker swarm assigns on other hosts.
+                // Lease address blocks only if needed: a block could overlap addresses that Docker
+                // swarm assigns on other hosts.
                 let may_lease = blocks.iter().any(|block| block.first != block.last)
                     || may_allocate_addresses(model, name);
                 let (missing, surplus) = local_pool::rebalance(ipam, name, &blocks, since_epoch());
@@ -347,7 +356,8 @@ impl ClusterState {
     /// need a released port.
     fn port_requests(&self, model: &Model) -> Vec<AllocRequest> {
         let held_ports = self.thread.held().ports;
-        // Release no port while an API call awaits a grant: a port that looks unused may be meant for the service that the call creates.
+        // Release no port while an API call awaits a grant: a port that looks unused may be meant
+        // for the service that the call creates.
         let mut unused_ports =
             if self.releases.is_awaited() { Vec::new() } else { held_ports.clone() };
         let mut missing_grants = Vec::new();
@@ -385,7 +395,8 @@ fn may_allocate_addresses(model: &Model, network: &str) -> bool {
         || services.any(|service| service.spec.is_allocated())
 }
 
-/// Returns the service `body` with `port` filled into its first ingress port of `protocol` that has `published = "auto"`.
+/// Returns the service `body` with `port` filled into its first ingress port of `protocol` that has
+/// `published = "auto"`.
 pub fn publish(body: &Value, protocol: u8, port: u16) -> Option<Value> {
     let mut service = config::Service::from_json(body.clone()).ok()?;
     let listeners = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);

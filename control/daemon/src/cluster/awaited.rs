@@ -1,5 +1,6 @@
-//! The hosts whose records have not arrived since this process started. Until then, an address or a backend that is unknown here may
-//! exist there, so the pipeline drops the packets that it would otherwise reject.
+//! The hosts whose records have not arrived since this process started. Until then, an address or a
+//! backend that is unknown here may exist there, so the pipeline drops the packets that it would
+//! otherwise reject.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -17,19 +18,22 @@ use crate::reconcile::LocalState;
 pub(super) struct AwaitedRecords {
     /// For each host, the VNIs of the networks in which its records are missing.
     vnis_by_host: BTreeMap<HostId, BTreeSet<u32>>,
-    /// When to stop waiting for hosts that neither answer nor are declared dead; `None` once nothing is awaited.
+    /// When to stop waiting for hosts that neither answer nor are declared dead; `None` once
+    /// nothing is awaited.
     deadline: Option<Instant>,
 }
 
 impl ClusterSync {
-    /// Keeps DNS from denying names of the cluster's networks until [`await_records`](Self::await_records). Queries at 127.0.0.11 do not
-    /// pass the workers, so they do not wait at the gate.
+    /// Keeps DNS from denying names of the cluster's networks until
+    /// [`await_records`](Self::await_records). Queries at 127.0.0.11 do not pass the workers, so
+    /// they do not wait at the gate.
     pub(crate) fn hold_unknown_names(&self, local: &LocalState) {
         let vnis = self.state.shared.view.networks.iter().map(|network| network.vni);
         local.switch.plane.dns_server().set_incomplete_networks(vnis.collect());
     }
 
-    /// Starts to await the records of all other members. Call it before any event of the cluster thread is applied.
+    /// Starts to await the records of all other members. Call it before any event of the cluster
+    /// thread is applied.
     pub(crate) fn await_records(&mut self, local: &mut LocalState) {
         let model = local.model();
         let vnis: BTreeSet<_> =
@@ -41,7 +45,8 @@ impl ClusterSync {
             vnis_by_host: others.map(|(host, _)| (*host, vnis.clone())).collect(),
             deadline: Some(now + GRACE_PERIOD),
         };
-        // A host that the previous process knew to be dead is not awaited, so the switch must know of it first.
+        // A host that the previous process knew to be dead is not awaited, so the switch must know
+        // of it first.
         self.state.avoid_unreachable(local, now);
         self.awaited.update(local, &self.state, now);
     }
@@ -55,7 +60,8 @@ impl AwaitedRecords {
         }
     }
 
-    /// Stops waiting for hosts that are dead or have left, and tells the switch which networks still lack records.
+    /// Stops waiting for hosts that are dead or have left, and tells the switch which networks
+    /// still lack records.
     pub(super) fn update(&mut self, local: &mut LocalState, state: &ClusterState, now: Instant) {
         let Some(deadline) = self.deadline else { return };
         self.vnis_by_host.retain(|host, vnis| {
@@ -74,7 +80,8 @@ impl AwaitedRecords {
     }
 }
 
-/// Whether a host may be in a network. Only a view from a manager can rule out a member, because the stored one may be outdated.
+/// Whether a host may be in a network. Only a view from a manager can rule out a member, because
+/// the stored one may be outdated.
 fn may_be_in_network(view: &View, host: HostId, vni: u32) -> bool {
     let hosts = view.present.as_ref().and_then(|present| present.get(&vni));
     let is_listed = hosts.map_or(view.is_near(host), |hosts| hosts.contains(&host));

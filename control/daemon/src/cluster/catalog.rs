@@ -15,7 +15,8 @@ use serde_json::Value;
 use super::state::SharedState;
 use crate::Kind;
 
-/// The `host` value of a service that is owned by the cluster instead of one host. No real host can have this name.
+/// The `host` value of a service that is owned by the cluster instead of one host. No real host can
+/// have this name.
 pub const CLUSTER_OWNER: &str = "*";
 
 #[derive(Debug, Default)]
@@ -37,7 +38,8 @@ pub(super) struct DefinedService {
 }
 
 impl Catalog {
-    /// Updates the catalog from a new cluster view. Only the services that have changed are parsed again.
+    /// Updates the catalog from a new cluster view. Only the services that have changed are parsed
+    /// again.
     pub(super) fn update(&mut self, view: &View) {
         let raw_entries = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
         if raw_entries().eq(&self.raw_entries) {
@@ -98,8 +100,9 @@ impl SharedState {
         self.has_protocol(CATALOG_VERSION)
     }
 
-    /// Whether this host is in a cluster whose members all have at least this [protocol version](cluster::state::version). The result can
-    /// become false again: a new cluster admits older workers until it logs a command that they lack.
+    /// Whether this host is in a cluster whose members all have at least this [protocol
+    /// version](cluster::state::version). The result can become false again: a new cluster admits
+    /// older workers until it logs a command that they lack.
     pub(crate) fn has_protocol(&self, version: u32) -> bool {
         let members = &self.view.members;
         !members.is_empty() && members.values().all(|member| member.version >= version)

@@ -1,5 +1,5 @@
-//! Reachability (convergence) probes: they measure the time from an endpoint's creation on another host until the
-//! first packet from this host reaches it.
+//! Reachability (convergence) probes: they measure the time from an endpoint's creation on another
+//! host until the first packet from this host reaches it.
 //!
 //! A host that learns of a new endpoint sends it a [`Greeting`] along the path of container
 //! traffic: tables, tunnel and SAs. The endpoint's host replies with the endpoint's age on arrival,
@@ -116,8 +116,8 @@ impl ConvergenceProbes {
             match change {
                 Change::EndpointAdded(new) => _ = created_at.insert(new.spec.name.clone(), started),
                 Change::EndpointRemoved(old) => _ = created_at.remove(&old.spec.name),
-                // After a VNI change, other hosts treat existing endpoints as new, so forget the creation times to avoid false
-                // measurements.
+                // After a VNI change, other hosts treat existing endpoints as new, so forget the
+                // creation times to avoid false measurements.
                 Change::NetworkChanged { old, new } if old.vni != new.vni => created_at.clear(),
                 _ => {}
             }
@@ -142,7 +142,8 @@ impl ConvergenceProbes {
         }
     }
 
-    /// Sends the due probes whose tunnels are ready. Drops the probes that have timed out or whose endpoint is gone.
+    /// Sends the due probes whose tunnels are ready. Drops the probes that have timed out or whose
+    /// endpoint is gone.
     fn send_due(
         &mut self,
         context: &ProbeContext<'_>,
@@ -170,7 +171,8 @@ impl ConvergenceProbes {
             }
             let elapsed = now.saturating_duration_since(probe.learned_at);
             if elapsed >= PROBE_TIMEOUT {
-                // The timeout is not logged for a rejected endpoint, because its rejection has already been logged.
+                // The timeout is not logged for a rejected endpoint, because its rejection has
+                // already been logged.
                 if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
                     warnings.warn(format!(
                         "peer `{peer}` is alive but does not answer probes in network `{network}`: \
@@ -191,7 +193,8 @@ impl ConvergenceProbes {
         self.next_send = self.pending_probes.values().map(|probe| probe.next_send).min();
     }
 
-    /// Builds the reply to a reachability probe, if `mac` belongs to a local endpoint or, with `is_host`, to this host itself.
+    /// Builds the reply to a reachability probe, if `mac` belongs to a local endpoint or, with
+    /// `is_host`, to this host itself.
     fn build_reply(
         &self,
         switch: &Switch,
@@ -227,7 +230,8 @@ impl ConvergenceProbes {
             (probed_vni, probe.mac) == (vni, mac) && context.is_peer_port(host, reply.from)
         })?;
         self.pending_probes.remove(&key);
-        // Skip endpoints created before this host joined the network: their age does not measure propagation delay.
+        // Skip endpoints created before this host joined the network: their age does not measure
+        // propagation delay.
         let membership_age = self.joined_at.get(&vni).map(Instant::elapsed);
         if let Some(age) = age.filter(|age| membership_age >= Some(*age)) {
             self.convergence_times.truncate(MAX_SAMPLES - 1);
@@ -238,8 +242,8 @@ impl ConvergenceProbes {
 }
 
 impl ProbeContext<'_> {
-    /// Whether probes can be sent in a network. They need a gateway as their source, and a local endpoint, without which peers drop this
-    /// host's packets.
+    /// Whether probes can be sent in a network. They need a gateway as their source, and a local
+    /// endpoint, without which peers drop this host's packets.
     fn can_probe(&self, network: &Network) -> bool {
         let mut endpoints =
             self.switch.inventory.model().residents.from(&(network.id, MacAddr::default()));

@@ -1,8 +1,10 @@
-//! Finds out whether a host without a daemon still forwards its offloaded flows. Such a host is *silent*: it is dead for gossip and gets
-//! no new connections, but its endpoints stay in the model for the connections that exist.
+//! Finds out whether a host without a daemon still forwards its offloaded flows. Such a host is
+//! *silent*: it is dead for gossip and gets no new connections, but its endpoints stay in the model
+//! for the connections that exist.
 //!
-//! The host's kernel answers a probe if it has flows with this host (`dataplane/xdp/neighbors.h`). Any packet from its tunnel counts as an
-//! answer. Time is counted in rounds of probes, so that a stalled control thread gives up no host.
+//! The host's kernel answers a probe if it has flows with this host (`dataplane/xdp/neighbors.h`).
+//! Any packet from its tunnel counts as an answer. Time is counted in rounds of probes, so that a
+//! stalled control thread gives up no host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +19,13 @@ use switch::Switch;
 
 use crate::path_probes::{check_tunnel, tunnel_counter};
 
-/// The lowest cluster protocol version whose hosts forward without a daemon for longer than 30 s, and answer probes then.
+/// The lowest cluster protocol version whose hosts forward without a daemon for longer than 30 s,
+/// and answer probes then.
 const MIN_PEER_VERSION: u32 = 3;
 /// A host that has never answered is given up after this many rounds.
 const FIRST_ROUNDS: u32 = 3;
-/// A host that has answered is given up after this many rounds without an answer: as long as a dead host's backends are kept.
+/// A host that has answered is given up after this many rounds without an answer: as long as a dead
+/// host's backends are kept.
 const LATER_ROUNDS: u32 = 15;
 
 /// The unreachable hosts whose data paths answer, or may still do so.
@@ -102,7 +106,8 @@ fn peer_of<'s>(switch: &'s Switch, view: &View, host: HostId) -> Option<&'s Peer
     Some(switch.inventory.model().peers.get(&view.members.get(&host)?.name)?)
 }
 
-/// A probe in one of the peer's cleartext networks. It is addressed to its own source, so a daemon ignores it.
+/// A probe in one of the peer's cleartext networks. It is addressed to its own source, so a daemon
+/// ignores it.
 fn probe(switch: &Switch, peer: &Peer) -> Option<Outgoing> {
     let probe_in = |network: &Network| {
         if !peer.segments.contains(&network.id) || network.spec.is_encrypted() {
@@ -119,7 +124,8 @@ fn probe(switch: &Switch, peer: &Peer) -> Option<Outgoing> {
 mod tests {
     use super::*;
 
-    /// Simulates one round per character, of which `+` is answered. Returns the number of rounds that were probed.
+    /// Simulates one round per character, of which `+` is answered. Returns the number of rounds
+    /// that were probed.
     fn probed_rounds(answers: &str) -> usize {
         let mut path = DataPath::new();
         let mut rx_packets = 67;

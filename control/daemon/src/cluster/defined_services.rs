@@ -1,5 +1,5 @@
-//! Services that belong to the cluster: the catalog changes that create, update and remove them, and
-//! their specifications on this host.
+//! Services that belong to the cluster: the catalog changes that create, update and remove them,
+//! and their specifications on this host.
 //!
 //! A new service starts as one of the host that creates it, which validates it and reserves its
 //! addresses and ports. The host then hands it over, and replaces its own copy in one step when the
@@ -86,7 +86,8 @@ impl ClusterSync {
 }
 
 impl ClusterState {
-    /// The cluster's services in this host's networks, with their current backends. Those of a swarm come first, so they win every conflict.
+    /// The cluster's services in this host's networks, with their current backends. Those of a
+    /// swarm come first, so they win every conflict.
     pub(super) fn joined_services(
         &self,
         local: &LocalState,

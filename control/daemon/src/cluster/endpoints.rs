@@ -14,8 +14,8 @@ use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-/// A cost estimate: replanning this many objects takes about as long as one incremental update. A full replan never costs less than
-/// [`MIN_FULL_PLAN_STEPS`] updates.
+/// A cost estimate: replanning this many objects takes about as long as one incremental update. A
+/// full replan never costs less than [`MIN_FULL_PLAN_STEPS`] updates.
 const OBJECTS_PER_STEP: usize = 100;
 const MIN_FULL_PLAN_STEPS: usize = 16;
 
@@ -25,7 +25,8 @@ pub(super) type EndpointKey = (HostId, String);
 /// A storage key and the remote endpoint to store there, or `None` to remove it.
 type RemoteUpdate = (String, Option<Stored>);
 
-/// The local peer and remote endpoint objects that represent other cluster members and their endpoints.
+/// The local peer and remote endpoint objects that represent other cluster members and their
+/// endpoints.
 #[derive(Debug, Default)]
 pub(super) struct Topology {
     /// The peers created for cluster members: the applied JSON body of each, by name.
@@ -34,13 +35,15 @@ pub(super) struct Topology {
     pub(super) rejected_peers: BTreeMap<String, Value>,
     /// Remote endpoints whose records have changed and are not applied yet.
     pub(super) pending_endpoints: BTreeSet<EndpointKey>,
-    /// Remote endpoints that were rejected because of a conflict, for example after a move while the old host still advertises them.
+    /// Remote endpoints that were rejected because of a conflict, for example after a move while
+    /// the old host still advertises them.
     pub(super) rejected_endpoints: BTreeMap<EndpointKey, Option<Stored>>,
 }
 
 impl Topology {
-    /// Applies the current records of these remote endpoints. A large batch replans the whole model; a small one is applied incrementally.
-    /// Either way there is one table update, unless there is a conflict.
+    /// Applies the current records of these remote endpoints. A large batch replans the whole
+    /// model; a small one is applied incrementally. Either way there is one table update, unless
+    /// there is a conflict.
     pub(super) fn apply_endpoints(
         &mut self,
         local: &mut LocalState,
@@ -49,13 +52,15 @@ impl Topology {
     ) {
         let replaced = state.replace_silent_endpoints(local, &keys);
         keys.extend(replaced);
-        // An endpoint that has moved is added in the same table update that removes it from its old host, so services keep it.
+        // An endpoint that has moved is added in the same table update that removes it from its old
+        // host, so services keep it.
         if keys.iter().any(|key| is_imported(local, key)) {
             keys.extend(self.rejected_endpoints.keys().cloned());
         }
         let update_and_key = |key| (self.remote_update(local.model(), state, &key), key);
         let mut updates: Vec<_> = keys.into_iter().map(update_and_key).collect();
-        // Apply removals first, so that an endpoint that has moved does not conflict with its entry for the old host.
+        // Apply removals first, so that an endpoint that has moved does not conflict with its entry
+        // for the old host.
         updates.sort_by_key(|((_, object), _)| object.is_some());
         let changed_updates = updates.iter().filter(|(update, _)| !is_applied(local, update));
         let changed_updates: Vec<_> = changed_updates.map(|(update, _)| update.clone()).collect();
@@ -78,14 +83,16 @@ impl Topology {
                 tracing::warn!(key, %error, "cannot apply another host's endpoint yet");
             }
             self.rejected_endpoints.insert(endpoint_key, object);
-            // The update was rejected, and the previously applied version of the remote endpoint is outdated, so it is removed.
+            // The update was rejected, and the previously applied version of the remote endpoint is
+            // outdated, so it is removed.
             if local.object(Kind::Remote, &key).is_some() {
                 let _ = local.set_object(state, Kind::Remote, &key, None);
             }
         }
     }
 
-    /// Applies the remote endpoints that have no conflict, by replanning the whole model once. Existing objects keep their addresses.
+    /// Applies the remote endpoints that have no conflict, by replanning the whole model once.
+    /// Existing objects keep their addresses.
     fn apply_remotes_in_bulk(
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -119,7 +126,8 @@ impl Topology {
         }
     }
 
-    /// Converts a remote endpoint's current record into an update, or into a removal if the record is missing or unusable.
+    /// Converts a remote endpoint's current record into an update, or into a removal if the record
+    /// is missing or unusable.
     fn remote_update(
         &self,
         model: &Model,
@@ -165,7 +173,8 @@ impl Topology {
     }
 }
 
-/// The keys of these hosts' endpoints: those in their records, and those that are still applied locally.
+/// The keys of these hosts' endpoints: those in their records, and those that are still applied
+/// locally.
 pub(super) fn endpoint_keys(
     local: &LocalState,
     state: &ClusterState,

@@ -31,7 +31,8 @@ impl ClusterSync {
         self.state.thread.start_gossip();
         self.state.local_model_changed = true;
         self.state.probes = ConvergenceProbes::default();
-        // Keep the current view, unless this host was removed from the cluster meanwhile. The managers resend any newer view.
+        // Keep the current view, unless this host was removed from the cluster meanwhile. The
+        // managers resend any newer view.
         let view = stored.map(|_| self.state.shared.view.clone());
         self.apply_events(local, [ClusterEvent::Cluster(view.unwrap_or_default())]);
         self.state.report_node_info(local);

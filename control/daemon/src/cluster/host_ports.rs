@@ -1,5 +1,6 @@
-//! The ports with `mode = "host"` of other hosts' and the cluster's services. Such a port belongs to the hosts that have one of
-//! the service's backends. Any other host applies the service without it, and can give the port to another service.
+//! The ports with `mode = "host"` of other hosts' and the cluster's services. Such a port belongs
+//! to the hosts that have one of the service's backends. Any other host applies the service without
+//! it, and can give the port to another service.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ struct Placement {
 }
 
 impl HostPorts {
-    /// The service as this host applies it; `None` if it only publishes the ports of another host's container.
+    /// The service as this host applies it; `None` if it only publishes the ports of another host's
+    /// container.
     pub(super) fn localize(
         &mut self,
         model: &Model,
@@ -46,7 +48,8 @@ impl HostPorts {
         self.0.remove(name);
     }
 
-    /// Whether a service has gained its first local backend or lost its last since it was localized.
+    /// Whether a service has gained its first local backend or lost its last since it was
+    /// localized.
     pub(super) fn is_outdated(&self, model: &Model) -> bool {
         self.0.values().any(|Placement { network, backends, has_local_backend }| {
             any_is_local(model, network, backends) != *has_local_backend

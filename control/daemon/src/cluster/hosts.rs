@@ -1,9 +1,9 @@
-//! The records and the liveness of other hosts. Services avoid the backends of an unreachable host but
-//! keep them, so established connections survive a short fault.
+//! The records and the liveness of other hosts. Services avoid the backends of an unreachable host
+//! but keep them, so established connections survive a short fault.
 //!
-//! A host that has just been declared dead, or that has sent no records since this host started from
-//! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts,
-//! and so is one whose [data path](super::data_paths) answers.
+//! A host that has just been declared dead, or that has sent no records since this host started
+//! from its cache, is kept for a grace period. One that stays suspect is kept for as long as that
+//! lasts, and so is one whose [data path](super::data_paths) answers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,24 +18,28 @@ use super::data_paths::DataPaths;
 use crate::kind::network_with_vni;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
-/// Load balancing avoids a host's backends once the host has been suspect for this long. Most suspicions are refuted sooner.
+/// Load balancing avoids a host's backends once the host has been suspect for this long. Most
+/// suspicions are refuted sooner.
 pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GraceReason {
     Dead,
-    /// The host's records were loaded from the cache file, and it has sent none since this host started.
+    /// The host's records were loaded from the cache file, and it has sent none since this host
+    /// started.
     Unconfirmed,
 }
 
-/// The state of the other cluster members: their records, and their liveness and grace periods, each with its start time.
+/// The state of the other cluster members: their records, and their liveness and grace periods,
+/// each with its start time.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteHosts {
     pub(super) records: BTreeMap<HostId, Records>,
     pub(super) data_paths: DataPaths,
     liveness: BTreeMap<HostId, (Liveness, Instant)>,
     grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
-    /// When each host changed from alive to suspect. A host never seen alive is omitted, because a firewall may block just its gossip.
+    /// When each host changed from alive to suspect. A host never seen alive is omitted, because a
+    /// firewall may block just its gossip.
     suspect_since: BTreeMap<HostId, Instant>,
 }
 
@@ -102,8 +106,9 @@ impl RemoteHosts {
         expired.filter(|period| !is_needed(period)).collect()
     }
 
-    /// Whether another host's endpoint is added to the local model. A silent host keeps those in cleartext networks, where flows are
-    /// offloaded. Other endpoints of a dead host are kept only if they are service backends, and only during the host's grace period.
+    /// Whether another host's endpoint is added to the local model. A silent host keeps those in
+    /// cleartext networks, where flows are offloaded. Other endpoints of a dead host are kept only
+    /// if they are service backends, and only during the host's grace period.
     pub(super) fn should_import(
         &self,
         model: &Model,
@@ -128,13 +133,15 @@ impl RemoteHosts {
         !self.is_dead(host) || services.flat_map(|service| service.targets()).any(targets_endpoint)
     }
 
-    /// The hosts whose backends load balancing avoids. Backends on a dead host get no new connections.
-    /// Backends on a suspect host, or known only from the cache file, get them only as a last resort.
+    /// The hosts whose backends load balancing avoids. Backends on a dead host get no new
+    /// connections. Backends on a suspect host, or known only from the cache file, get them only as
+    /// a last resort.
     pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
         let is_past_delay = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
         let suspect_hosts =
             self.suspect_since.iter().filter(move |(_, since)| is_past_delay(**since));
-        // Include dead hosts: their endpoints stay in the model until the first update after the grace period.
+        // Include dead hosts: their endpoints stay in the model until the first update after the
+        // grace period.
         let dead_hosts = self.liveness.keys().filter(|host| self.is_dead(**host));
         let hosts =
             suspect_hosts.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead_hosts);

@@ -1,5 +1,5 @@
-//! The records by which access rules select the containers of other hosts. They are plugin data in two hidden tables, which hosts of
-//! every version pass on.
+//! The records by which access rules select the containers of other hosts. They are plugin data in
+//! two hidden tables, which hosts of every version pass on.
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -18,7 +18,8 @@ use crate::kind::vni_of;
 
 pub(super) const IDENTITY_TABLE: &str = "@identities";
 pub(super) const LABEL_TABLE: &str = "@labels";
-/// The selectors of one network that are answered. Rules with further ones treat this host's containers as unidentified.
+/// The selectors of one network that are answered. Rules with further ones treat this host's
+/// containers as unidentified.
 const MAX_LABELS: usize = 128;
 
 /// Selectors, each with the VNI of its network.

@@ -18,7 +18,8 @@ pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16
     candidates.find(|port| !used_ranges.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
 }
 
-/// The protocol and port number of each ingress port that the managers must allocate. The number is `None` if they choose it.
+/// The protocol and port number of each ingress port that the managers must allocate. The number is
+/// `None` if they choose it.
 pub(super) fn to_allocate(service: &config::Service) -> impl Iterator<Item = (u8, Option<u16>)> {
     service.ports.iter().filter_map(|listener| {
         let published = listener.published.filter(|published| !published.is_local)?;

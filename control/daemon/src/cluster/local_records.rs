@@ -20,19 +20,20 @@ use super::catalog::is_cluster_owned;
 use super::services::resolved_spec;
 use crate::kind::vni_of;
 
-/// How long the record of a service stays after its handover to the cluster. Other hosts would reset
-/// its connections if the record were withdrawn before the definition has reached them.
+/// How long the record of a service stays after its handover to the cluster. Other hosts would
+/// reset its connections if the record were withdrawn before the definition has reached them.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 
-/// The MAC address that identifies this host in its placeholder records ([`host_records`]). It is locally administered, with a different
-/// prefix from the default MAC addresses of endpoints.
+/// The MAC address that identifies this host in its placeholder records ([`host_records`]). It is
+/// locally administered, with a different prefix from the default MAC addresses of endpoints.
 pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr {
     MacAddr([0x06, a, b, c, d, e])
 }
 
-/// Builds a placeholder endpoint record, without addresses, for the overlays that need one and have no local endpoint, so that this host's kernel can
-/// still use them. Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it. A
-/// network with a movable guest always has one, so that its tunnels exist before, during and after a move.
+/// Builds a placeholder endpoint record, without addresses, for the overlays that need one and have
+/// no local endpoint, so that this host's kernel can still use them. Unless a network publishes
+/// ports, peers exchange packets and keys only with hosts that have an endpoint in it. A network
+/// with a movable guest always has one, so that its tunnels exist before, during and after a move.
 fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
         let has_services = || model.services_of(network.id).next().is_some();
@@ -64,7 +65,8 @@ pub(super) struct PublishedRecords {
     plugin_data: Map<DataKey, String>,
     host_items: Vec<Item>,
     identities: super::identities::PublishedIdentities,
-    /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
+    /// The records of services whose ownership has moved to the cluster, each with the time of the
+    /// transfer.
     moved_services: BTreeMap<String, (Item, Instant)>,
 }
 
@@ -175,7 +177,8 @@ fn replace_items(
     }
 }
 
-/// An endpoint's record. Its aliases are followed by those of its selectors that a service lists, which is the form that every version reads.
+/// An endpoint's record. Its aliases are followed by those of its selectors that a service lists,
+/// which is the form that every version reads.
 fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.mac_key()?;
     let mut aliases = [&endpoint.spec.aliases, model.selectors_of(&endpoint.spec.name)].concat();
@@ -193,7 +196,8 @@ fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     }))
 }
 
-/// The service's backends that select endpoints by container label, each with the selector that encodes the label.
+/// The service's backends that select endpoints by container label, each with the selector that
+/// encodes the label.
 fn label_selectors(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
     service.spec.backends.iter().filter_map(|backend| match &backend.place {
         target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),

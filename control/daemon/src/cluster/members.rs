@@ -25,7 +25,8 @@ impl Topology {
         departed: Vec<HostId>,
     ) {
         let peers = peer_specs(&state.shared.view, local.fingerprint());
-        // Renaming a host recreates its peer, so its remote endpoints must be removed and added again.
+        // Renaming a host recreates its peer, so its remote endpoints must be removed and added
+        // again.
         let is_renamed = |(host, old): &(&HostId, &Member)| {
             state.shared.view.members.get(host).is_some_and(|member| member.name != old.name)
         };
@@ -105,7 +106,8 @@ impl Topology {
         self.requeue_endpoints(local, state, added_peers.map(|(host, _)| *host));
     }
 
-    /// Removes the outdated peer object of a host whose address has changed, because another host may now use the old address.
+    /// Removes the outdated peer object of a host whose address has changed, because another host
+    /// may now use the old address.
     fn remove_outdated_peer(
         &mut self,
         local: &mut LocalState,

@@ -1,5 +1,5 @@
-//! The cluster's part in the move of a virtual machine: its remote is exchanged for its endpoint in one plan, and its addresses go back to
-//! the managers, so that the new host can claim them.
+//! The cluster's part in the move of a virtual machine: its remote is exchanged for its endpoint in
+//! one plan, and its addresses go back to the managers, so that the new host can claim them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,13 +17,15 @@ use super::state::ClusterState;
 use crate::Kind;
 use crate::reconcile::{LocalState, ObjectMap};
 
-/// The addresses that machines with a fixed MAC address have left, by network. They need no quarantine, since such a machine keeps its MAC
-/// address on its next host. The value says whether the address's block has been split already.
+/// The addresses that machines with a fixed MAC address have left, by network. They need no
+/// quarantine, since such a machine keeps its MAC address on its next host. The value says whether
+/// the address's block has been split already.
 #[derive(Debug, Default)]
 pub(super) struct VacatedAddresses(BTreeMap<(String, IpAddr), bool>);
 
 impl ClusterSync {
-    /// The run-time objects without the remote of a guest that has arrived. Its record is rejected from then on, until its host withdraws it.
+    /// The run-time objects without the remote of a guest that has arrived. Its record is rejected
+    /// from then on, until its host withdraws it.
     pub(crate) fn objects_without_guest(
         &mut self,
         local: &LocalState,
@@ -42,7 +44,8 @@ impl ClusterSync {
         objects
     }
 
-    /// The run-time objects with the remote of a guest that has left for `peer`; `None` until that host's record has arrived.
+    /// The run-time objects with the remote of a guest that has left for `peer`; `None` until that
+    /// host's record has arrived.
     pub(crate) fn objects_with_guest(
         &self,
         local: &LocalState,

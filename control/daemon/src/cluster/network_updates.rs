@@ -1,4 +1,5 @@
-//! Updates of cluster networks: turns an API patch into a catalog change, and applies updated definitions on this host.
+//! Updates of cluster networks: turns an API patch into a catalog change, and applies updated
+//! definitions on this host.
 
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::state::catalog::CatalogChange;
@@ -40,7 +41,8 @@ impl ClusterState {
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }
 
-    /// Applies the cluster's updated network settings on this host, except to networks that the configuration file defines.
+    /// Applies the cluster's updated network settings on this host, except to networks that the
+    /// configuration file defines.
     pub(super) fn apply_network_updates(&mut self, local: &mut LocalState) {
         let pending_update = |name: &String| {
             let new = Stored::Network(self.shared.network_definition(name)?.body());

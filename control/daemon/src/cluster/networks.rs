@@ -33,7 +33,8 @@ impl SharedState {
             .then(|| create_request(&spec, &Routing::from_json(body.clone()), has_subnets))
     }
 
-    /// Checks that no cluster service uses a network that is to be removed. Returns whether the network belongs to the cluster.
+    /// Checks that no cluster service uses a network that is to be removed. Returns whether the
+    /// network belongs to the cluster.
     pub(crate) fn check_network_removal(&self, model: &Model, name: &str) -> Result<bool, Error> {
         if self.cluster_network(model, name).is_none() {
             return Ok(false);
@@ -59,7 +60,8 @@ impl SharedState {
         self.view.networks.iter().find(|network| network.name == name)
     }
 
-    /// The cluster's definition of the network `name`; `None` if this host has a local network of that name that does not match it.
+    /// The cluster's definition of the network `name`; `None` if this host has a local network of
+    /// that name that does not match it.
     pub(super) fn cluster_network(&self, model: &Model, name: &str) -> Option<&NetworkDefinition> {
         let local_network = model.networks.get(name);
         self.network_definition(name).filter(|definition| {
@@ -80,7 +82,8 @@ impl SharedState {
         definitions.flat_map(|network| config::Network::from_json(network.body())).collect()
     }
 
-    /// The networks through which a port is published on all hosts. The managers know only one network of a shared port.
+    /// The networks through which a port is published on all hosts. The managers know only one
+    /// network of a shared port.
     fn publishing_networks(&self) -> BTreeSet<String> {
         let specs = self.catalog.services.values().flat_map(|service| &service.spec);
         let publishing = specs.filter(|spec| to_allocate(spec).next().is_some());
@@ -88,13 +91,15 @@ impl SharedState {
         networks.chain(&self.view.publishing).cloned().collect()
     }
 
-    /// The cluster's network definitions, excluding the catalog entries that are encoded as networks in the same list.
+    /// The cluster's network definitions, excluding the catalog entries that are encoded as
+    /// networks in the same list.
     fn networks(&self) -> impl Iterator<Item = &NetworkDefinition> {
         self.view.networks.iter().filter(|network| !CatalogEntry::is_in(network))
     }
 
-    /// Whether this host must keep a cluster network and its address blocks. It must if the network has a cluster service that was created
-    /// through the API, because any host may have to allocate addresses for the next such service.
+    /// Whether this host must keep a cluster network and its address blocks. It must if the network
+    /// has a cluster service that was created through the API, because any host may have to
+    /// allocate addresses for the next such service.
     pub(super) fn must_keep(&self, model: &Model, network: &Network) -> bool {
         is_in_use(model, network)
             || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())
@@ -136,14 +141,16 @@ impl ClusterSync {
         Kind::Network.validate(&mut body)?;
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
-        // Cluster-owned services are applied first, so that their VIPs are reserved before any local object can be assigned them.
+        // Cluster-owned services are applied first, so that their VIPs are reserved before any
+        // local object can be assigned them.
         self.services.force_resolve();
         self.services.apply(local, &mut self.state);
         Ok(())
     }
 
-    /// Removes the unused local copies of networks that the cluster has deleted; networks in use are recreated in the cluster. A host that
-    /// leaves the cluster keeps its networks, except after leaving a swarm, because the next swarm would reuse their VNIs.
+    /// Removes the unused local copies of networks that the cluster has deleted; networks in use
+    /// are recreated in the cluster. A host that leaves the cluster keeps its networks, except
+    /// after leaving a swarm, because the next swarm would reuse their VNIs.
     pub(super) fn leave_deleted_networks(
         &mut self,
         local: &mut LocalState,
@@ -163,7 +170,8 @@ impl ClusterSync {
         }
     }
 
-    /// Joins every network that has a service with ingress ports, because all hosts must forward those ports.
+    /// Joins every network that has a service with ingress ports, because all hosts must forward
+    /// those ports.
     pub(super) fn join_ingress_networks(&mut self, local: &mut LocalState) {
         for network in self.state.shared.publishing_networks() {
             if let Err(error) = self.join_network(local, &json!({ "network": network })) {
@@ -203,7 +211,8 @@ impl ClusterSync {
         self.services.remove_services_in(local, &mut self.state, network);
         let network_remotes = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
         for key in network_remotes.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            // The error is ignored: if a remote endpoint remains, the removal of the network fails and reports that.
+            // The error is ignored: if a remote endpoint remains, the removal of the network fails
+            // and reports that.
             let _ = local.set_object(&mut self.state, Kind::Remote, &key, None);
         }
         self.state.networks_changed = true;

@@ -11,7 +11,8 @@ use super::state::SharedState;
 use crate::reconcile::LocalState;
 
 impl SharedState {
-    /// Checks a request of this host as the managers will. Outside a cluster there is nothing to check.
+    /// Checks a request of this host as the managers will. Outside a cluster there is nothing to
+    /// check.
     pub(crate) fn authorize(
         &self,
         local: &LocalState,
@@ -32,7 +33,8 @@ impl SharedState {
         self.authorize(local, &AllocRequest::RemoveNetwork { name: name.to_owned() })
     }
 
-    /// The part of a service in `owner`'s records that this host may apply, or why it may apply none.
+    /// The part of a service in `owner`'s records that this host may apply, or why it may apply
+    /// none.
     ///
     /// A worker's port with `mode = "swarm"` becomes an ordinary one, which a local program keeps.
     pub(super) fn permitted_service(
@@ -59,7 +61,8 @@ impl SharedState {
     }
 }
 
-/// Whether a service has ports, all with `mode = "host"`, as that of a container's published ports has.
+/// Whether a service has ports, all with `mode = "host"`, as that of a container's published ports
+/// has.
 pub(super) fn has_only_host_ports(service: &config::Service) -> bool {
     let mut published = service.ports.iter().map(|port| port.published);
     !service.ports.is_empty() && published.all(|port| port.is_some_and(|port| port.is_local))

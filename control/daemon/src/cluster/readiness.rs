@@ -1,4 +1,5 @@
-//! Checks whether a new endpoint in an overlay network could reach this host and the other hosts of the cluster.
+//! Checks whether a new endpoint in an overlay network could reach this host and the other hosts of
+//! the cluster.
 
 use config::Subnet;
 use ipnet::IpNet;

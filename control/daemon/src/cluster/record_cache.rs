@@ -87,7 +87,8 @@ impl ClusterSync {
                 removed => removed,
             };
         }
-        // Plugin data other than swarm tasks and what access rules need is not cached: it is valid only while the host that published it is alive.
+        // Plugin data other than swarm tasks and what access rules need is not cached: it is valid
+        // only while the host that published it is alive.
         let is_cacheable = |item: &&Item| !matches!(item, Item::Data(record) if ![TASK_TABLE, IDENTITY_TABLE, LABEL_TABLE].contains(&&*record.table));
         let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
             let items = records.iter().filter(is_cacheable);
@@ -101,6 +102,6 @@ impl ClusterSync {
 
 const FILE_NAME: &str = "cluster-records.json";
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum interval between cache writes, as a multiple of the last write's duration. It limits writing to 2 % of the control thread's
-/// time.
+/// The minimum interval between cache writes, as a multiple of the last write's duration. It limits
+/// writing to 2 % of the control thread's time.
 const WRITE_TIME_FACTOR: u32 = 50;

@@ -1,5 +1,5 @@
-//! Removes the endpoints of a [silent](super::data_paths) host whose address or name another endpoint takes. That host cannot withdraw them,
-//! and a task that has moved must not wait for it.
+//! Removes the endpoints of a [silent](super::data_paths) host whose address or name another
+//! endpoint takes. That host cannot withdraw them, and a task that has moved must not wait for it.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ use crate::kind::network_with_vni;
 use crate::reconcile::LocalState;
 
 impl ClusterSync {
-    /// Removes the silent hosts' endpoints that have an address of the new local endpoint with this body.
+    /// Removes the silent hosts' endpoints that have an address of the new local endpoint with this
+    /// body.
     pub(crate) fn claim_addresses(&mut self, local: &mut LocalState, body: &Value) {
         if self.state.hosts.data_paths.is_empty() {
             return;
@@ -35,7 +36,8 @@ impl ClusterSync {
 }
 
 impl ClusterState {
-    /// Marks and returns the silent hosts' endpoints that conflict with the live hosts' endpoints among `keys`.
+    /// Marks and returns the silent hosts' endpoints that conflict with the live hosts' endpoints
+    /// among `keys`.
     pub(super) fn replace_silent_endpoints(
         &mut self,
         local: &LocalState,
@@ -55,7 +57,8 @@ impl ClusterState {
         replaced
     }
 
-    /// The silent hosts' endpoints that have an address of this one. Hosts may share a name, so only a new endpoint takes that over.
+    /// The silent hosts' endpoints that have an address of this one. Hosts may share a name, so
+    /// only a new endpoint takes that over.
     fn conflicts(&self, model: &Model, record: &EndpointRecord, is_new: bool) -> Vec<EndpointKey> {
         let Some(network) = network_with_vni(model, record.vni) else { return Vec::new() };
         let addresses = swarm_ipv6::unclaimed(model, self, network, &record.mac, &record.addresses);

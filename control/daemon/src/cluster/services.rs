@@ -31,7 +31,8 @@ use claims::ClaimedResources;
 
 /// The maximum number of services, and of failing backends, that are accepted from one host.
 const MAX_SERVICES_PER_HOST: usize = 10_000;
-/// The maximum number of service changes that are applied incrementally. Beyond this, the whole model is replanned.
+/// The maximum number of service changes that are applied incrementally. Beyond this, the whole
+/// model is replanned.
 const MAX_INCREMENTAL_CHANGES: usize = 16;
 /// The maximum number of characters logged from an untrusted service name.
 const MAX_LOGGED_NAME_CHARS: usize = 64;
@@ -53,9 +54,11 @@ pub(super) struct RemoteServices {
     host_ports: HostPorts,
     /// The services whose records have changed and are not applied yet.
     pending_changes: BTreeSet<(HostId, String)>,
-    /// The services that refuse new connections ahead of their removal, or of the removal of some of their ports.
+    /// The services that refuse new connections ahead of their removal, or of the removal of some
+    /// of their ports.
     closed_services: BTreeSet<String>,
-    /// For each service in `closed_services` whose connections are still being reset, the time of the next step.
+    /// For each service in `closed_services` whose connections are still being reset, the time of
+    /// the next step.
     pub(super) reset_deadlines: BTreeMap<String, Instant>,
     /// Whether conflicts must be resolved among all services, instead of incrementally.
     needs_full_resolution: bool,
@@ -63,7 +66,8 @@ pub(super) struct RemoteServices {
     health_changed: bool,
 }
 
-/// The services that one host advertises, by name and VNI. Each is a parsed service or a parse error.
+/// The services that one host advertises, by name and VNI. Each is a parsed service or a parse
+/// error.
 type AdvertisedServices = BTreeMap<(String, u32), Result<config::Service, String>>;
 
 /// Which services of other hosts are applied, and which are excluded.
@@ -78,7 +82,8 @@ struct ConflictResolution {
 }
 
 impl ConflictResolution {
-    /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with an already accepted service.
+    /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with
+    /// an already accepted service.
     fn add_candidate(
         &mut self,
         model: &Model,
@@ -130,7 +135,8 @@ impl RemoteServices {
         self.health_changed = true;
     }
 
-    /// Schedules a full conflict resolution if any service is excluded, since its conflict may be gone.
+    /// Schedules a full conflict resolution if any service is excluded, since its conflict may be
+    /// gone.
     pub(super) fn retry_excluded(&mut self) {
         self.needs_full_resolution |= !self.exclusions.is_empty();
     }
@@ -224,7 +230,8 @@ impl SharedState {
 }
 
 impl RemoteServices {
-    /// Applies the changed remote services that have no conflict, and the health check results from other hosts.
+    /// Applies the changed remote services that have no conflict, and the health check results from
+    /// other hosts.
     pub(super) fn apply(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         self.needs_full_resolution |=
             state.changed_services.drain(..).any(|name| self.duplicate_names.contains(&name));
@@ -246,7 +253,8 @@ impl RemoteServices {
         }
     }
 
-    /// Applies one remote service incrementally. Returns `None` if a full conflict resolution is needed instead.
+    /// Applies one remote service incrementally. Returns `None` if a full conflict resolution is
+    /// needed instead.
     fn apply_service(
         &mut self,
         local: &mut LocalState,
@@ -273,7 +281,8 @@ impl RemoteServices {
                 self.host_ports.forget(name);
                 let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
                 self.apply_withdrawals(local, state, &withdrawn.into_iter().collect());
-                // While the service's connections are being reset, fall back to resolving conflicts among all services.
+                // While the service's connections are being reset, fall back to resolving conflicts
+                // among all services.
                 self.reset_deadlines.is_empty().then_some(())
             }
             [((_, vni), Ok(service))] => {
@@ -325,11 +334,12 @@ impl RemoteServices {
             let description = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
             if !self.reset_deadlines.is_empty() {
-                // Retry later instead of excluding the service: its VIP or port may be held by a withdrawn service whose connections are
-                // being reset.
+                // Retry later instead of excluding the service: its VIP or port may be held by a
+                // withdrawn service whose connections are being reset.
                 continue;
             }
-            // The update was rejected, and the previously applied version of the service is outdated, so it is removed.
+            // The update was rejected, and the previously applied version of the service is
+            // outdated, so it is removed.
             self.remove_service(local, state, &name);
             let reason = match error {
                 Error::Clash { problem, .. } => problem.to_string(),
@@ -358,7 +368,8 @@ impl RemoteServices {
             }
             match next {
                 None => self.remove_service(local, state, name),
-                // An error is ignored here, because the caller applies the same service again and handles the error then.
+                // An error is ignored here, because the caller applies the same service again and
+                // handles the error then.
                 Some(next) => _ = self.put_service(local, state, next.clone()),
             }
             finished_names.insert(name.clone());
@@ -367,7 +378,8 @@ impl RemoteServices {
         self.closed_services = &self.closed_services - &finished_names;
     }
 
-    /// Resets the connections of the `withdrawn` services or ports. A closed service that is advertised again accepts connections again.
+    /// Resets the connections of the `withdrawn` services or ports. A closed service that is
+    /// advertised again accepts connections again.
     fn reset_connections(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
         let names = withdrawn.keys().cloned().collect();
         local.reopen_services(&(&self.closed_services - &names));
@@ -499,7 +511,8 @@ impl RemoteServices {
     }
 }
 
-/// Another host's service, with its owner and the local name of its network filled in; `None` if this host has not joined the network.
+/// Another host's service, with its owner and the local name of its network filled in; `None` if
+/// this host has not joined the network.
 fn to_local_spec(
     model: &Model,
     spec: &config::Service,

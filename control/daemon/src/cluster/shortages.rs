@@ -35,7 +35,8 @@ impl Shortages {
         self.unsplit.is_empty() && self.split.is_empty()
     }
 
-    /// The requests of the next step, given this host's `idle` blocks. They must be answered before any other is sent.
+    /// The requests of the next step, given this host's `idle` blocks. They must be answered before
+    /// any other is sent.
     pub(super) fn next_requests(
         &mut self,
         state: &mut ClusterState,

@@ -1,4 +1,5 @@
-//! This host's knowledge of its cluster, and the records that it publishes there. It implements [`ClusterHooks`] for the planner.
+//! This host's knowledge of its cluster, and the records that it publishes there. It implements
+//! [`ClusterHooks`] for the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,7 +24,8 @@ use crate::kind::{is_remote_change, vni_of};
 use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 
-/// The cluster state that is shared by the components that synchronise peers, endpoints, services and allocations.
+/// The cluster state that is shared by the components that synchronise peers, endpoints, services
+/// and allocations.
 pub(crate) struct ClusterState {
     pub(crate) thread: Thread,
     pub(crate) hosts: RemoteHosts,
@@ -46,7 +48,8 @@ pub(crate) struct ClusterState {
     pub(super) local_model_changed: bool,
     /// Whether a local endpoint has changed since the remote services were last applied.
     pub(super) endpoints_changed: bool,
-    /// The names of local services that were changed or removed. Another host's service of the same name may now take their place.
+    /// The names of local services that were changed or removed. Another host's service of the same
+    /// name may now take their place.
     pub(super) changed_services: Vec<String>,
 }
 
@@ -122,7 +125,8 @@ impl ClusterState {
         let hosts = self.hosts.hosts_to_avoid(now);
         let peers = hosts
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
-        // If a peer appears in both lists, the later entry wins: its liveness takes precedence over its tunnel's state.
+        // If a peer appears in both lists, the later entry wins: its liveness takes precedence over
+        // its tunnel's state.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
         let Some(plan) = local.switch.inventory.avoid_peers(peers) else { return };
         let result = local.switch.apply_plan(plan);
@@ -155,7 +159,8 @@ impl ClusterHooks for ClusterState {
                     | Change::EndpointRemoved(_)
             );
             match change {
-                // A new local service can override a remote one, which may resolve that remote service's conflict with a third.
+                // A new local service can override a remote one, which may resolve that remote
+                // service's conflict with a third.
                 Change::ServiceAdded(_) if is_local => {}
                 // Additions free no name, address or port, so they cannot resolve a conflict.
                 Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
@@ -201,7 +206,8 @@ pub(crate) fn node_info(local: &LocalState) -> Option<NodeInfo> {
         underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
     let advertised = advertised.unwrap_or(underlay.address);
     let listen = local.config().cluster.address(underlay.address);
-    // `underlay.advertise` applies to the cluster's listen address only if that equals the underlay address.
+    // `underlay.advertise` applies to the cluster's listen address only if that equals the underlay
+    // address.
     let listens_on_underlay = listen.ip() == underlay.address;
     let address =
         SocketAddr::new(if listens_on_underlay { advertised } else { listen.ip() }, listen.port());

@@ -26,7 +26,8 @@ use crate::{Error, Kind};
 #[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SwarmStatus {
-    /// The latest revision of any service. Null outside a cluster, and while a member lacks protocol 2.
+    /// The latest revision of any service. Null outside a cluster, and while a member lacks
+    /// protocol 2.
     pub revision: Option<u64>,
     /// The cluster's members.
     members: Vec<SwarmMember>,
@@ -34,15 +35,16 @@ pub struct SwarmStatus {
     address: Option<SocketAddr>,
 }
 
-/// The cluster protocol with which hosts apply shared ports, and two published ports with one target.
+/// The cluster protocol with which hosts apply shared ports, and two published ports with one
+/// target.
 const SHARED_PORTS_VERSION: u32 = 3;
 
 /// How the cluster currently defines the services of swarms.
 #[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SwarmDefinitions {
-    /// Whether a published port may be listed in several networks, and a target for several published ports. That needs protocol 3 on
-    /// all members.
+    /// Whether a published port may be listed in several networks, and a target for several
+    /// published ports. That needs protocol 3 on all members.
     shared_ports: bool,
     /// One entry for each service and network.
     services: Vec<SwarmDefinition>,
@@ -59,7 +61,8 @@ struct SwarmDefinition {
     network: String,
     /// The virtual IP addresses.
     vips: Vec<IpAddr>,
-    /// The TCP ports of the hosts that are published through this network, in the order of the service's `ports`.
+    /// The TCP ports of the hosts that are published through this network, in the order of the
+    /// service's `ports`.
     published: Vec<u16>,
 }
 
@@ -88,18 +91,21 @@ pub(super) struct SwarmService {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct SwarmChanges {
-    /// The changes, each with its service's name. Removals come first, because they free addresses and ports.
+    /// The changes, each with its service's name. Removals come first, because they free addresses
+    /// and ports.
     pub changes: Vec<(String, CatalogChange)>,
     /// The services that cannot be defined.
     pub errors: BTreeMap<String, Error>,
-    /// Why a published port of a service is left out, by the service's name. The rest of the service is defined.
+    /// Why a published port of a service is left out, by the service's name. The rest of the
+    /// service is defined.
     pub port_conflicts: BTreeMap<String, String>,
-    /// Whether the services must be submitted again: a definition that differs is newer than the submission, or a change releases a
-    /// port that another definition may need.
+    /// Whether the services must be submitted again: a definition that differs is newer than the
+    /// submission, or a change releases a port that another definition may need.
     pub is_stale: bool,
 }
 
-/// The definition that holds each published port at the managers. Of those that list a shared port, only one can.
+/// The definition that holds each published port at the managers. Of those that list a shared port,
+/// only one can.
 type PortHolders<'a> = BTreeMap<(u8, u16), &'a str>;
 
 impl SharedState {
@@ -197,7 +203,8 @@ impl SharedState {
             .zip(service.swarm.as_ref())
             .is_some_and(|(old, origin)| belongs_to(old, &origin.swarm));
         if !is_from_same_swarm {
-            // The same service may already exist with a single host as its owner, as it did before cluster protocol version 2.
+            // The same service may already exist with a single host as its owner, as it did before
+            // cluster protocol version 2.
             let applied_service = model.services.get(&spec.name);
             let existing_spec = old_spec.or(applied_service.map(|service| &*service.spec));
             if existing_spec.is_some_and(|existing| !is_same_service(existing, &spec)) {

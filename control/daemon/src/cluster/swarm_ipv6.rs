@@ -1,5 +1,6 @@
-//! Duplicate IPv6 addresses in a swarm's networks. The swarm allocates only IPv4 addresses, and each engine takes the IPv6 addresses of
-//! its containers from the same subnet. On each host, such an address belongs to the local container, or else to the first remote one.
+//! Duplicate IPv6 addresses in a swarm's networks. The swarm allocates only IPv4 addresses, and
+//! each engine takes the IPv6 addresses of its containers from the same subnet. On each host, such
+//! an address belongs to the local container, or else to the first remote one.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,8 @@ use super::state::ClusterState;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-/// The `addresses` of the remote endpoint with the MAC address `mac`, without the IPv6 addresses that another container has.
+/// The `addresses` of the remote endpoint with the MAC address `mac`, without the IPv6 addresses
+/// that another container has.
 pub(super) fn unclaimed(
     model: &Model,
     state: &ClusterState,
@@ -31,7 +33,8 @@ pub(super) fn unclaimed(
 }
 
 impl ClusterState {
-    /// Takes the IPv6 addresses of a swarm's new local endpoint from the remote endpoints that have them.
+    /// Takes the IPv6 addresses of a swarm's new local endpoint from the remote endpoints that have
+    /// them.
     pub(crate) fn claim_ipv6(&mut self, local: &mut LocalState, body: &Value) -> Result<(), Error> {
         let Ok(endpoint) = config::Port::from_json(body.clone()) else { return Ok(()) };
         let addresses = endpoint.addresses.iter().map(|address| address.ip);

@@ -1,5 +1,5 @@
-//! This host's state as a Docker swarm node: which swarm node runs on each cluster member, and the networks whose addresses the swarm
-//! assigns.
+//! This host's state as a Docker swarm node: which swarm node runs on each cluster member, and the
+//! networks whose addresses the swarm assigns.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,9 +17,11 @@ use model::Model;
 
 #[derive(Default)]
 pub(super) struct SwarmNode {
-    /// The cluster networks in which, according to the Docker plugin, the swarm assigns the addresses.
+    /// The cluster networks in which, according to the Docker plugin, the swarm assigns the
+    /// addresses.
     swarm_networks: BTreeSet<String>,
-    /// The cluster addresses that the swarm's managers have reported. They are tried like those of `cluster.join`.
+    /// The cluster addresses that the swarm's managers have reported. They are tried like those of
+    /// `cluster.join`.
     pub(super) manager_seeds: Vec<Seed>,
 }
 
@@ -86,8 +88,9 @@ impl ClusterState {
         self.swarm_members(local).iter().any(|member| member.own && member.node.is_some())
     }
 
-    /// Whether Docker swarm assigned an endpoint's addresses, in which case the cluster must not allocate them. Two sources are checked:
-    /// the catalog may not have a new task's service yet, and the plugin's reports are lost at a restart.
+    /// Whether Docker swarm assigned an endpoint's addresses, in which case the cluster must not
+    /// allocate them. Two sources are checked: the catalog may not have a new task's service yet,
+    /// and the plugin's reports are lost at a restart.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()

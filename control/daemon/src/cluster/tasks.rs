@@ -1,6 +1,7 @@
-//! The backends of swarm services. Each host announces whether its tasks are ready, in a plugin data table that is hidden from API clients.
-//! A service's definition lists a task only to give notice that the swarm is about to stop it, which only swarm managers learn before
-//! the stop signal, or if the task's host is not known to make announcements.
+//! The backends of swarm services. Each host announces whether its tasks are ready, in a plugin
+//! data table that is hidden from API clients. A service's definition lists a task only to give
+//! notice that the swarm is about to stop it, which only swarm managers learn before the stop
+//! signal, or if the task's host is not known to make announcements.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -58,8 +59,8 @@ pub(super) struct AnnouncedTasks {
     tasks: HashMap<(u32, IpAddr), Announcement>,
     /// The tasks' addresses, by VNI and service ID.
     addresses: HashMap<(u32, String), Vec<IpAddr>>,
-    /// The VNI and address of every endpoint on the hosts that announce tasks. If such an endpoint has no announcement, its container has
-    /// exited or not started yet.
+    /// The VNI and address of every endpoint on the hosts that announce tasks. If such an endpoint
+    /// has no announcement, its container has exited or not started yet.
     known_endpoints: HashSet<(u32, IpAddr)>,
 }
 
@@ -104,7 +105,8 @@ impl ClusterSync {
 impl RemoteHosts {
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut tasks = AnnouncedTasks::default();
-        // If a task's address was reused, the last announcement read wins, so the unreachable hosts come first.
+        // If a task's address was reused, the last announcement read wins, so the unreachable hosts
+        // come first.
         let mut hosts: Vec<_> = self.records.iter().collect();
         let is_kept = |host| self.is_in_grace(host) || self.is_silent(host);
         hosts.retain(|(host, _)| !self.is_dead(**host) || is_kept(**host));
@@ -138,9 +140,10 @@ impl RemoteHosts {
 }
 
 impl AnnouncedTasks {
-    /// The backends of a swarm service: the tasks that hosts have announced, and the `defined_backends` that no
-    /// announcement contradicts. A task drains if either source says so, unless the definition's `revision` predates
-    /// the task: swarm reuses addresses, and the definition is not updated while the swarm has no leader.
+    /// The backends of a swarm service: the tasks that hosts have announced, and the
+    /// `defined_backends` that no announcement contradicts. A task drains if either source says so,
+    /// unless the definition's `revision` predates the task: swarm reuses addresses, and the
+    /// definition is not updated while the swarm has no leader.
     pub(super) fn backends(
         &self,
         vni: u32,

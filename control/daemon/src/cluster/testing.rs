@@ -14,7 +14,8 @@ use serde_json::json;
 
 use crate::testing::TestDaemon;
 
-/// A test configuration with an underlay whose device does not exist, an overlay network and one endpoint.
+/// A test configuration with an underlay whose device does not exist, an overlay network and one
+/// endpoint.
 pub(super) const OVERLAY_TOML: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
                    subnets = [\"10.9.0.0/24\"]\n\
@@ -29,7 +30,8 @@ impl TestDaemon {
         node
     }
 
-    /// A cluster view with the members `host-N` at 192.0.2.N and protocol version 1. The daemon under test is the first of `hosts`.
+    /// A cluster view with the members `host-N` at 192.0.2.N and protocol version 1. The daemon
+    /// under test is the first of `hosts`.
     pub(super) fn view(&self, hosts: &[u8]) -> View {
         let member = |&number: &u8| {
             let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));

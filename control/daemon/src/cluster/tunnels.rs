@@ -1,9 +1,9 @@
-//! Detects tunnels to other members that are blocked although gossip works, for example by a firewall that drops VXLAN or ESP. Load
-//! balancing avoids the backends behind such tunnels.
+//! Detects tunnels to other members that are blocked although gossip works, for example by a
+//! firewall that drops VXLAN or ESP. Load balancing avoids the backends behind such tunnels.
 //!
-//! A tunnel is probed until its first reply, while it carries traffic, and while its probes are lost, so an idle one costs nothing.
-//! Received traffic does not replace a probe: it proves only one direction, and a peer's counters combine its cleartext and its encrypted
-//! tunnel.
+//! A tunnel is probed until its first reply, while it carries traffic, and while its probes are
+//! lost, so an idle one costs nothing. Received traffic does not replace a probe: it proves only
+//! one direction, and a peer's counters combine its cleartext and its encrypted tunnel.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,16 +21,19 @@ use switch::Switch;
 use super::hosts::RemoteHosts;
 use crate::path_probes::{path_egress, tunnel_counter};
 
-/// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not probed.
+/// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not
+/// probed.
 const MIN_PEER_VERSION: u32 = 2;
 /// A tunnel is blocked when the probes of this many consecutive ticks are lost.
 const MAX_LOST_ROUNDS: u32 = 3;
-/// The number of probes per tick after a loss. Each targets a different endpoint, if the peer has enough of them.
+/// The number of probes per tick after a loss. Each targets a different endpoint, if the peer has
+/// enough of them.
 const PROBES_PER_RETRY: usize = 3;
-/// How long a probe reply stays valid. With this value, a tunnel in use is probed at every second tick.
+/// How long a probe reply stays valid. With this value, a tunnel in use is probed at every second
+/// tick.
 const REPLY_LIFETIME: Duration = Duration::from_millis(1500);
-/// A tunnel counts as in use if it has transmitted in two ticks at most this far apart. A retransmitted SYN meets this condition, and a
-/// periodic multicast report does not.
+/// A tunnel counts as in use if it has transmitted in two ticks at most this far apart. A
+/// retransmitted SYN meets this condition, and a periodic multicast report does not.
 const IN_USE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Monitors the tunnels to live cluster members, in the networks that have services.
@@ -47,7 +50,8 @@ pub(super) struct TunnelMonitor {
 /// The probe schedule of one tunnel. It does no I/O.
 #[derive(Debug, Default)]
 struct ProbeState {
-    /// The peer's transmit counter if no user traffic was sent: its value at the last tick, plus the probes and replies sent since.
+    /// The peer's transmit counter if no user traffic was sent: its value at the last tick, plus
+    /// the probes and replies sent since.
     tx_baseline: u64,
     last_traffic: Option<Instant>,
     last_reply: Option<Instant>,
@@ -58,7 +62,8 @@ struct ProbeState {
 }
 
 impl TunnelMonitor {
-    /// Marks the set of monitored tunnels as outdated. Call it when the model, the members or their liveness change.
+    /// Marks the set of monitored tunnels as outdated. Call it when the model, the members or their
+    /// liveness change.
     pub(super) fn invalidate(&mut self) {
         self.is_outdated = true;
     }
@@ -92,7 +97,8 @@ impl TunnelMonitor {
         self.send(switch, frames);
     }
 
-    /// Sends probes or probe replies, and excludes them from the traffic count: otherwise two hosts would probe each other forever.
+    /// Sends probes or probe replies, and excludes them from the traffic count: otherwise two hosts
+    /// would probe each other forever.
     pub(super) fn send(&mut self, switch: &Switch, frames: Vec<Outgoing>) {
         for Egress { port, .. } in frames.iter().filter_map(|frame| frame.to) {
             let tunnels = self.tunnels.range_mut((port, false)..=(port, true));
@@ -105,7 +111,8 @@ impl TunnelMonitor {
         }
     }
 
-    /// Records a probe reply from a peer. Returns whether this monitor had a probe outstanding on that tunnel.
+    /// Records a probe reply from a peer. Returns whether this monitor had a probe outstanding on
+    /// that tunnel.
     pub(super) fn on_answer(&mut self, switch: &Switch, answer: &ProbeEvent, now: Instant) -> bool {
         let tables = switch.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(answer.from).role else { return false };
@@ -123,7 +130,8 @@ impl TunnelMonitor {
     /// The peers with a blocked tunnel, by name.
     pub(super) fn peers_to_avoid(&self) -> impl Iterator<Item = (String, Avoidance)> {
         let is_blocked = |key| self.tunnels.get(&key).is_some_and(|(_, state)| state.is_blocked());
-        // A blocked tunnel is probed at every tick, so the scan is skipped if the last tick sent no probes.
+        // A blocked tunnel is probed at every tick, so the scan is skipped if the last tick sent no
+        // probes.
         let tunnels = self.tunnels.values().take_while(|_| self.is_probing);
         tunnels.filter(|(_, state)| state.is_blocked()).map(move |(Path { peer, .. }, _)| {
             let vxlan = is_blocked((peer.id, false));
@@ -205,8 +213,9 @@ fn protocol(path: &Path) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Simulates one tick per character: `t` in `traffic` means that packets are sent, and `+` in `path` that the peer replies. Returns one
-    /// character per tick: the number of probes, or `B` while the tunnel is blocked.
+    /// Simulates one tick per character: `t` in `traffic` means that packets are sent, and `+` in
+    /// `path` that the peer replies. Returns one character per tick: the number of probes, or `B`
+    /// while the tunnel is blocked.
     fn simulate_probes(traffic: &str, path: &str) -> String {
         let (mut state, mut sent, start) = (ProbeState::default(), 0, Instant::now());
         let tick = |(second, (traffic, path))| {

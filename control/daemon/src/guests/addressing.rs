@@ -1,4 +1,5 @@
-//! Gives a guest the addresses of its endpoint, or lets it get one from the LAN's DHCP server and records that lease.
+//! Gives a guest the addresses of its endpoint, or lets it get one from the LAN's DHCP server and
+//! records that lease.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Moves a guest's endpoint between hosts.
 //!
-//! A standby port takes the guest's addresses with the guest's first frame. Its host then repeats a notice with the time since that
-//! arrival, on the LAN or to the network's peers, and the latest arrival holds. So a lost notice or a host that was down delays a move,
-//! and a wrong one lasts until the guest's next frame.
+//! A standby port takes the guest's addresses with the guest's first frame. Its host then repeats a
+//! notice with the time since that arrival, on the LAN or to the network's peers, and the latest
+//! arrival holds. So a lost notice or a host that was down delays a move, and a wrong one lasts
+//! until the guest's next frame.
 //!
 //! | the notice comes from | it moves |
 //! |---|---|
@@ -30,7 +31,8 @@ const DEPARTURE_TIME: Duration = Duration::from_millis(250);
 /// A hypervisor repeats its announcement for about this long.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
-/// The age of the arrival of a guest that has never migrated, so that a migration in progress counts as later.
+/// The age of the arrival of a guest that has never migrated, so that a migration in progress
+/// counts as later.
 const INITIAL_AGE: Duration = Duration::from_secs(3600);
 /// A notice that has waited in a queue makes its arrival seem later, by at most this much.
 const MAX_NOTICE_DELAY: Duration = Duration::from_secs(5);
@@ -43,7 +45,8 @@ enum Sender {
 }
 
 impl Daemon {
-    /// Handles a guest's frame on a standby port, or its hypervisor's announcement. `None` if the guest is not on this host afterwards.
+    /// Handles a guest's frame on a standby port, or its hypervisor's announcement. `None` if the
+    /// guest is not on this host afterwards.
     pub(super) fn on_arrival(&mut self, attachment: &Attachment) -> Option<()> {
         let age = age_of(&self.state_of(attachment));
         if attachment.guest.is_standby && age < DEPARTURE_TIME {
@@ -52,7 +55,8 @@ impl Daemon {
         if attachment.guest.is_standby || age > ANNOUNCEMENT_TIME {
             self.take_guest(attachment, Duration::ZERO)?;
         }
-        // Switches, and peers that learn, need a frame of the guest. It is not repeated, since the guest may move again.
+        // Switches, and peers that learn, need a frame of the guest. It is not repeated, since the
+        // guest may move again.
         let announcement = rarp(attachment.guest.mac);
         if attachment.network.spec.anti_spoof {
             self.send_to_lan(&attachment.network, &announcement);
@@ -62,7 +66,8 @@ impl Daemon {
         Some(())
     }
 
-    /// Starts the notices for a movable guest on this host. One that has never migrated counts as arrived once it is attached.
+    /// Starts the notices for a movable guest on this host. One that has never migrated counts as
+    /// arrived once it is attached.
     pub(super) fn begin_notices(&mut self, attachment: &Attachment) {
         if !attachment.guest.spec.is_movable() || attachment.guest.is_standby {
             return;
@@ -147,8 +152,8 @@ impl Daemon {
         }
     }
 
-    /// Whether a notice is of an earlier arrival than the known one. In doubt, a host that does not have the guest follows the notice: if that
-    /// is wrong, the guest's host corrects it.
+    /// Whether a notice is of an earlier arrival than the known one. In doubt, a host that does not
+    /// have the guest follows the notice: if that is wrong, the guest's host corrects it.
     fn is_outdated(
         &self,
         network: &Network,
@@ -238,7 +243,8 @@ impl Daemon {
     }
 }
 
-/// The time since a guest's last known arrival. If the clock has been set back to before that, any other arrival counts as later.
+/// The time since a guest's last known arrival. If the clock has been set back to before that, any
+/// other arrival counts as later.
 fn age_of(state: &GuestState) -> Duration {
     let now = since_epoch();
     now.checked_sub(state.arrived).unwrap_or(now)

@@ -1,4 +1,5 @@
-//! Serves virtual machines on the control thread: answers the frames that workers punt for them, and runs their timers.
+//! Serves virtual machines on the control thread: answers the frames that workers punt for them,
+//! and runs their timers.
 
 mod addressing;
 mod migration;
@@ -20,7 +21,8 @@ use switch::SwitchError;
 use crate::Daemon;
 use crate::reconcile::ObjectMap;
 
-/// Each change of a guest's state takes a plan and a write to disk, so a guest gets two a second, after a burst of ten.
+/// Each change of a guest's state takes a plan and a write to disk, so a guest gets two a second,
+/// after a burst of ten.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 const CHANGE_BURST: u32 = 10;
 
@@ -28,10 +30,12 @@ const CHANGE_BURST: u32 = 10;
 pub(crate) struct GuestTimers {
     /// When each guest's location is next sent to other hosts, by its name.
     next_notices: HashMap<String, Instant>,
-    /// For each guest, the last arrival on another host that was known while the guest was not on this one.
+    /// For each guest, the last arrival on another host that was known while the guest was not on
+    /// this one.
     earlier_arrivals: HashMap<String, Duration>,
     next_advertisements: Option<Instant>,
-    /// Until when each guest has used up its rate of changes, by its network's host stack and its MAC address.
+    /// Until when each guest has used up its rate of changes, by its network's host stack and its
+    /// MAC address.
     busy_until: HashMap<(PortId, MacAddr), Instant>,
     /// The key of this process's source address in notices.
     sender: RandomState,
@@ -62,7 +66,8 @@ impl Daemon {
         self.guests.next_notices.values().min().copied()
     }
 
-    /// Handles the frames of guests and the notices of other hosts, and sends the notices that are due.
+    /// Handles the frames of guests and the notices of other hosts, and sends the notices that are
+    /// due.
     pub fn serve_guests(&mut self) -> Result<(), SwitchError> {
         for event in self.local.switch.plane.take_guest_events() {
             match &event.message {
@@ -126,7 +131,8 @@ impl Daemon {
         self.local.guest_state(&attachment.network.spec.name, attachment.guest.mac)
     }
 
-    /// Applies a guest's new state together with `objects`. `None` if that fails, or if the guest is above its rate of changes.
+    /// Applies a guest's new state together with `objects`. `None` if that fails, or if the guest
+    /// is above its rate of changes.
     fn change_guest_state(
         &mut self,
         network: &Network,

@@ -36,10 +36,12 @@ pub(super) enum HandoffMessage {
     Hello {
         version: String,
         pid: u32,
-        /// Whether the new process answers the commit message with `FlowsAdopted`. Released versions do not.
+        /// Whether the new process answers the commit message with `FlowsAdopted`. Released
+        /// versions do not.
         #[serde(default)]
         adopts_flows: bool,
-        /// The newest [format of the state](super::STATE_FORMAT) that the new process reads. Released versions send none, and read format 1.
+        /// The newest [format of the state](super::STATE_FORMAT) that the new process reads.
+        /// Released versions send none, and read format 1.
         #[serde(default)]
         state_format: Option<u32>,
     },
@@ -131,13 +133,14 @@ impl HandoffChannel {
     /// Waits for the peer to close the socket and exit, which releases all its resources. Returns
     /// false on a timeout.
     pub(super) fn wait_for_exit(&mut self) -> bool {
-        // Use `read_exact`, which retries on EINTR: even an ignored SIGCHLD interrupts a read that has a timeout.
+        // Use `read_exact`, which retries on EINTR: even an ignored SIGCHLD interrupts a read that
+        // has a timeout.
         if !self.0.read_exact(&mut [0]).is_err_and(|end| end.kind() == io::ErrorKind::UnexpectedEof)
         {
             return false;
         }
-        // End of file does not prove that the process has released everything, because it closes its files one by one. So wait on its
-        // pidfd.
+        // End of file does not prove that the process has released everything, because it closes
+        // its files one by one. So wait on its pidfd.
         let pidfd = self.peer_pid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let timeout = self.0.read_timeout().ok().flatten();
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());

@@ -32,7 +32,8 @@ impl StateTransfer<'_> {
     ) -> Result<(HandoffState, Vec<SaEnd>), super::Error> {
         let Self { local, cluster } = self;
         let keys = local.keys.stop();
-        // The key exchange thread has stopped, so the queued batches are its last SA changes. They are applied before the export.
+        // The key exchange thread has stopped, so the queued batches are its last SA changes. They
+        // are applied before the export.
         let queued_batches = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
         local.switch.install_negotiated_sas(queued_batches).map_err(Error::Switch)?;
         // The new process starts its own cluster thread, and takes over gossip at the commit.
@@ -74,7 +75,8 @@ impl StateTransfer<'_> {
         Ok(())
     }
 
-    /// Installs the old process's SAs. Returns one entry per element of `sas`: the installed SA, or `None` if none has the same key.
+    /// Installs the old process's SAs. Returns one entry per element of `sas`: the installed SA, or
+    /// `None` if none has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
         let peers =

@@ -24,9 +24,10 @@
 //! shared-memory tables are passed on. Port and segment IDs are preserved, because the tables
 //! contain them.
 //!
-//! On any failure before *Forwarding*, the old process kills the new one and resumes. It also resumes
-//! if the new one exits right afterwards. Until then the new process modifies nothing shared: no
-//! device, no row of a shared table, and no file except updates from the cluster's managers.
+//! On any failure before *Forwarding*, the old process kills the new one and resumes. It also
+//! resumes if the new one exits right afterwards. Until then the new process modifies nothing
+//! shared: no device, no row of a shared table, and no file except updates from the cluster's
+//! managers.
 //!
 //! | part | versioned by | on a mismatch, the new process |
 //! |---|---|---|
@@ -36,8 +37,8 @@
 //! | MAC table, packet memory | the same | reinitializes them, and reports it |
 //!
 //! No SA sequence number is ever used twice. The process that hands over a counter can no longer
-//! use it ([`SaEnd::export_and_disable`](switch::sa::end::SaEnd::export_and_disable)), and a rollback skips the numbers that
-//! the new process may have used.
+//! use it ([`SaEnd::export_and_disable`](switch::sa::end::SaEnd::export_and_disable)), and a
+//! rollback skips the numbers that the new process may have used.
 
 mod channel;
 mod daemon_state;
@@ -65,11 +66,13 @@ pub use old_process::hand_over;
 /// The hot restart protocol version. It increases when the meaning of a message changes.
 pub const PROTOCOL: u32 = 1;
 
-/// The format of everything that a process leaves to the next: the handoff state, shared tables and devices. It increases when an
-/// earlier version would lose part of that. Format 2 is first in version 0.4.0.
+/// The format of everything that a process leaves to the next: the handoff state, shared tables and
+/// devices. It increases when an earlier version would lose part of that. Format 2 is first in
+/// version 0.4.0.
 pub const STATE_FORMAT: u32 = 2;
 
-/// The error message for a hot restart of PID 1. When that process exits, the kernel kills all others in its PID namespace.
+/// The error message for a hot restart of PID 1. When that process exits, the kernel kills all
+/// others in its PID namespace.
 const INIT_PROCESS_REFUSAL: &str = "the running heddle is process 1, so its exit would end the new \
                                     process too: restart the container instead";
 

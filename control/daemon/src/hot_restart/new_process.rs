@@ -18,7 +18,8 @@ use crate::Daemon;
 
 /// How long to wait for a message from the old process, which may be busy.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the old process to exit. If it takes longer, acquiring its resources is retried later.
+/// How long to wait for the old process to exit. If it takes longer, acquiring its resources is
+/// retried later.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connection to the old process, which started this one.
@@ -37,7 +38,8 @@ pub struct TakenOver {
 
 impl OldProcess {
     /// Connects to the old process on standard input. `protocol` is that process's version.
-    /// It fails with [`Error::Alone`] without an old process, and [`Error::Protocol`] on a mismatch.
+    /// It fails with [`Error::Alone`] without an old process, and [`Error::Protocol`] on a
+    /// mismatch.
     pub fn connect(protocol: u32) -> Result<Self, Error> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         stream.peer_addr().map_err(|_| Error::Alone)?;
@@ -48,7 +50,8 @@ impl OldProcess {
             old_process.refuse(&error);
             return Err(error);
         }
-        // An old process with PID 1 cannot be replaced, and releases up to 0.2.0 do not check for that themselves.
+        // An old process with PID 1 cannot be replaced, and releases up to 0.2.0 do not check for
+        // that themselves.
         if std::os::unix::process::parent_id() == 1 {
             old_process.refuse(&INIT_PROCESS_REFUSAL);
             return Err(Error::Refused(INIT_PROCESS_REFUSAL.to_owned()));
@@ -114,7 +117,8 @@ impl OldProcess {
         switch.plane.resume_with_ports(&switch.ports)?;
         let downtime = monotonic().saturating_sub(started);
         let pause_ns = u64::try_from(downtime.as_nanos()).unwrap_or(u64::MAX);
-        // A send error is ignored: if this message is lost, the old process has either exited or will kill this one.
+        // A send error is ignored: if this message is lost, the old process has either exited or
+        // will kill this one.
         let _ = self.0.send_message(&HandoffMessage::Forwarding { pause_ns });
         Ok(downtime)
     }

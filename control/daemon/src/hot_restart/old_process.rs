@@ -30,8 +30,9 @@ const ROLLBACK_WINDOW: Duration = Duration::from_millis(100);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TAKE_OVER_FLAG: &str = "--take-over";
 
-/// Hands over to a new process. Meanwhile packets are forwarded, but API changes wait. After a failure this process keeps running, and the
-/// caller must fetch new channels from [`Daemon::take_sa_receiver`] and [`Daemon::take_cluster_events`].
+/// Hands over to a new process. Meanwhile packets are forwarded, but API changes wait. After a
+/// failure this process keeps running, and the caller must fetch new channels from
+/// [`Daemon::take_sa_receiver`] and [`Daemon::take_cluster_events`].
 pub fn hand_over(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -65,7 +66,8 @@ pub fn hand_over(
     Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
 }
 
-/// Transfers all state to the new process. Returns its warnings about reinitialized state, and how long forwarding was paused.
+/// Transfers all state to the new process. Returns its warnings about reinitialized state, and how
+/// long forwarding was paused.
 fn transfer_state(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -87,7 +89,8 @@ fn transfer_state(
     let HandoffMessage::Ready { reinitialized } = message else { return Err(Error::Confused) };
     let plane = &daemon.switch().plane;
     let (pause, sa_counters) = plane.urgently(|| switch_over(plane, &sa_ends, new_process))??;
-    // A send error is ignored: either the new process has exited, or its port counters start from zero.
+    // A send error is ignored: either the new process has exited, or its port counters start from
+    // zero.
     let port_counters =
         serde_json::to_vec(&daemon.switch().export_counters()).map_err(io::Error::from)?;
     let _ = new_process.channel.send_bytes(&port_counters);
@@ -114,7 +117,8 @@ fn switch_over(
     match new_process.start_forwarding(&encode_sa_counters(started, &sa_counters)) {
         Ok(pause) => Ok((pause, sa_counters)),
         Err(error) => {
-            // The new process is killed before this one resumes, because two processes that encrypt with the same key would repeat nonces.
+            // The new process is killed before this one resumes, because two processes that encrypt
+            // with the same key would repeat nonces.
             new_process.kill();
             roll_back(plane, sa_ends, &sa_counters)?;
             Err(error)
@@ -154,14 +158,16 @@ impl NewProcess {
         Ok(Self { path, child, channel: HandoffChannel(channel), adopts_flows: false })
     }
 
-    /// Waits for the first message, and returns the new process's version. It fails if that process could not take over this one's state.
+    /// Waits for the first message, and returns the new process's version. It fails if that process
+    /// could not take over this one's state.
     fn receive_hello(&mut self) -> Result<String, Error> {
         let hello = self.receive_message(HELLO_TIMEOUT)?;
         let HandoffMessage::Hello { version, pid, adopts_flows, state_format } = hello else {
             return Err(Error::Confused);
         };
         self.adopts_flows = adopts_flows;
-        // The sender must be this process's direct child, because a rollback can kill no other process.
+        // The sender must be this process's direct child, because a rollback can kill no other
+        // process.
         if pid != self.child.id() {
             return Err(Error::Indirect(pid));
         }
@@ -222,8 +228,9 @@ impl NewProcess {
         let _ = self.child.wait();
     }
 
-    /// Commits the upgrade, and waits until the new process has revalidated the offloaded flows; until then, a newly encrypted network
-    /// could still send cleartext. The socket stays open, because the new process detects this process's exit by its closing.
+    /// Commits the upgrade, and waits until the new process has revalidated the offloaded flows;
+    /// until then, a newly encrypted network could still send cleartext. The socket stays open,
+    /// because the new process detects this process's exit by its closing.
     fn commit(mut self) {
         if self.adopts_flows {
             // A send error is ignored here, because receiving the reply then fails too.

@@ -1,5 +1,6 @@
-//! `busy-peers`: the fingerprints of the peers that this host last sent the most packets to, one per line and busiest first. Handshakes
-//! are paced, so a start negotiates these peers' keys first. The file is a hint: it is not synced, and may be deleted.
+//! `busy-peers`: the fingerprints of the peers that this host last sent the most packets to, one
+//! per line and busiest first. Handshakes are paced, so a start negotiates these peers' keys first.
+//! The file is a hint: it is not synced, and may be deleted.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

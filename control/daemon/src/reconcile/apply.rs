@@ -1,4 +1,5 @@
-//! The steps that every change goes through: plan it, store its records, then apply it to the switch.
+//! The steps that every change goes through: plan it, store its records, then apply it to the
+//! switch.
 
 use std::time::Instant;
 
@@ -15,7 +16,8 @@ use crate::Error;
 use crate::kind::{is_caused_by, is_remote_change};
 use crate::port_conflicts::is_port_unused;
 
-/// A plan for the whole model, with the validator's index of its objects and the objects that had to be skipped.
+/// A plan for the whole model, with the validator's index of its objects and the objects that had
+/// to be skipped.
 pub(super) struct FullPlan {
     pub(super) plan: Plan,
     pub(super) validator: ObjectValidator,
@@ -45,8 +47,8 @@ impl LocalState {
         self.plan_or_skip(cluster, file, objects.cloned().collect(), is_skipped)
     }
 
-    /// Plans a configuration file together with `objects`. If an object cannot get its resources, it is skipped when `may_skip` allows
-    /// that; otherwise the plan fails.
+    /// Plans a configuration file together with `objects`. If an object cannot get its resources,
+    /// it is skipped when `may_skip` allows that; otherwise the plan fails.
     pub(super) fn plan_or_skip(
         &self,
         cluster: &impl ClusterHooks,
@@ -84,8 +86,9 @@ impl LocalState {
         }
     }
 
-    /// Plans `objects`, which have no remotes, together with the current remotes. The time does not depend on their number. `None` if the
-    /// plan affects a remote or has any problem, which [`Self::plan_all`] then reports.
+    /// Plans `objects`, which have no remotes, together with the current remotes. The time does not
+    /// depend on their number. `None` if the plan affects a remote or has any problem, which
+    /// [`Self::plan_all`] then reports.
     pub(super) fn plan_keeping_remotes(
         &self,
         cluster: &impl ClusterHooks,
@@ -120,8 +123,8 @@ impl LocalState {
         self.switch.plan(desired)
     }
 
-    /// Stores a plan's records and `edits`, then applies the plan. A device's record is written before the device is created, and deleted
-    /// after it is removed.
+    /// Stores a plan's records and `edits`, then applies the plan. A device's record is written
+    /// before the device is created, and deleted after it is removed.
     pub(super) fn commit(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -171,7 +174,8 @@ impl LocalState {
                 matches!(change, Change::EndpointAdded(_) | Change::EndpointRemoved(_));
             change.affects_shared_networks() || change.concerns_service() || is_endpoint
         });
-        // A change to another host's service can affect this host's records too, because they list its failing local backends.
+        // A change to another host's service can affect this host's records too, because they list
+        // its failing local backends.
         let affects_records = plan
             .changes
             .iter()
@@ -183,8 +187,8 @@ impl LocalState {
             .iter()
             .any(|change| matches!(change, Change::EndpointRemoved(_) | Change::RemoteRemoved(_)));
         cluster.on_changes(&plan.changes, started);
-        // Publish the records first, so that they replicate while the device is created: other hosts drop a new endpoint's packets until
-        // they have its record.
+        // Publish the records first, so that they replicate while the device is created: other
+        // hosts drop a new endpoint's packets until they have its record.
         let changes = plan.changes.iter().filter(|change| !change.concerns_service());
         if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
             cluster.publish_records_of(self, plan.next.model());
@@ -213,7 +217,8 @@ impl LocalState {
         Ok(())
     }
 
-    /// Stores IPAM records and object edits, and deletes the stored records of devices whose removal has finished.
+    /// Stores IPAM records and object edits, and deletes the stored records of devices whose
+    /// removal has finished.
     pub(super) fn write_store(
         &mut self,
         records: &[ipam::Record],
@@ -234,7 +239,8 @@ impl LocalState {
         Ok(())
     }
 
-    /// Whether a drain record belongs to one of this host's own services. Only those records are stored.
+    /// Whether a drain record belongs to one of this host's own services. Only those records are
+    /// stored.
     fn is_local_drain(&self, plan: &Plan, record: &DrainRecord) -> bool {
         let [current, next] =
             [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
@@ -250,7 +256,8 @@ fn is_local_object(change: &Change) -> bool {
     !is_of_peer && !is_remote_change(change)
 }
 
-/// Whether a socket of another process on this host may be using one of the published ports that `plan` allocates.
+/// Whether a socket of another process on this host may be using one of the published ports that
+/// `plan` allocates.
 pub(super) fn allocates_used_port(plan: &Plan) -> bool {
     let mut ports =
         plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));

@@ -1,6 +1,6 @@
-//! Resets the connections of services and their ports ahead of their removal, without blocking the control thread.
-//! The API, a reload and the cluster all call [`LocalState::close_services`] until nothing waits, then
-//! make the change, and then call [`LocalState::reopen_services`].
+//! Resets the connections of services and their ports ahead of their removal, without blocking the
+//! control thread. The API, a reload and the cluster all call [`LocalState::close_services`] until
+//! nothing waits, then make the change, and then call [`LocalState::reopen_services`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -10,7 +10,8 @@ use switch::compile::NextServices;
 
 use super::LocalState;
 
-/// A batch of services that have stopped accepting connections, with the progress of resetting their existing connections.
+/// A batch of services that have stopped accepting connections, with the progress of resetting
+/// their existing connections.
 pub(super) struct ClosedServices {
     names: BTreeSet<String>,
     connections: AbortedConnections,
@@ -21,8 +22,8 @@ pub(super) struct ClosedServices {
 }
 
 impl LocalState {
-    /// Makes the services refuse new connections, and sends the reset probes that are due. Returns the services whose resets are
-    /// unfinished, each with the time to call this again.
+    /// Makes the services refuse new connections, and sends the reset probes that are due. Returns
+    /// the services whose resets are unfinished, each with the time to call this again.
     pub(crate) fn close_services(&mut self, services: &NextServices) -> BTreeMap<String, Instant> {
         let mut to_close = services.clone();
         to_close.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
@@ -53,7 +54,8 @@ impl LocalState {
         deadlines
     }
 
-    /// Lets services accept connections again after [`close_services`](Self::close_services), whether or not the change was made.
+    /// Lets services accept connections again after [`close_services`](Self::close_services),
+    /// whether or not the change was made.
     pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
         for closed in &mut self.closed {
             closed.names.retain(|name| !names.contains(name));

@@ -11,7 +11,8 @@ use crate::Error;
 /// The name has the number of the format.
 const FILE_NAME: &str = "guests-1.json";
 
-/// Reads the states of an earlier process. Without them, guests are where the configuration says until they are observed again.
+/// Reads the states of an earlier process. Without them, guests are where the configuration says
+/// until they are observed again.
 pub(super) fn load(state_dir: &Path) -> GuestStates {
     let Ok(bytes) = std::fs::read(state_dir.join(FILE_NAME)) else { return GuestStates::default() };
     serde_json::from_slice(&bytes)
@@ -24,7 +25,8 @@ impl LocalState {
         self.guest_states.get(network, mac)
     }
 
-    /// Replaces a guest's state, and in the same plan the run-time objects. After an error, both are unchanged.
+    /// Replaces a guest's state, and in the same plan the run-time objects. After an error, both
+    /// are unchanged.
     pub(crate) fn set_guest_state(
         &mut self,
         cluster: &mut impl ClusterHooks,

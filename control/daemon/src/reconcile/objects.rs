@@ -20,7 +20,8 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<(), Error> {
-        // An incremental update takes constant time. Objects that others depend on always need a full plan.
+        // An incremental update takes constant time. Objects that others depend on always need a
+        // full plan.
         if let Some(step) = kind.incremental_step(self.object(kind, key), new.as_ref())
             && self.skipped_objects.iter().all(Skipped::is_overridden)
         {
@@ -40,7 +41,8 @@ impl LocalState {
         }
         let FullPlan { plan, validator, skipped } =
             self.plan_replacement(cluster, kind, key, new.as_ref())?;
-        // The plan may have left the object out because it depends on another object that was already skipped.
+        // The plan may have left the object out because it depends on another object that was
+        // already skipped.
         if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
             return Err(Error::NotFound { kind, name: key.to_owned() });
         }
@@ -51,8 +53,9 @@ impl LocalState {
         Ok(())
     }
 
-    /// Applies changes to the cluster's remote endpoints in one table update. Changes that cannot be planned
-    /// incrementally are omitted: [`set_object`](Self::set_object) applies them or reports their errors.
+    /// Applies changes to the cluster's remote endpoints in one table update. Changes that cannot
+    /// be planned incrementally are omitted: [`set_object`](Self::set_object) applies them or
+    /// reports their errors.
     pub(crate) fn set_remotes(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -98,7 +101,8 @@ impl LocalState {
         Ok(())
     }
 
-    /// Replans the unchanged objects with the current underlay device and the VNIs that the cluster has assigned.
+    /// Replans the unchanged objects with the current underlay device and the VNIs that the cluster
+    /// has assigned.
     pub(crate) fn replan(&mut self, cluster: &mut impl ClusterHooks) -> Result<(), Error> {
         self.replace_objects(cluster, self.objects.clone(), &[])
     }
@@ -114,7 +118,8 @@ impl LocalState {
         self.plan_replacement(cluster, kind, key, Some(&new)).map(drop)
     }
 
-    /// Plans the whole model with the object at `key` replaced by `new`. Fails if a new conflict would cause an object to be skipped.
+    /// Plans the whole model with the object at `key` replaced by `new`. Fails if a new conflict
+    /// would cause an object to be skipped.
     fn plan_replacement(
         &self,
         cluster: &impl ClusterHooks,

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use super::LocalState;
 use crate::{Error, Kind};
 
-/// The plugin data table for swarm task announcements, keyed by endpoint name. Its name is invalid in the API, which hides it.
+/// The plugin data table for swarm task announcements, keyed by endpoint name. Its name is invalid
+/// in the API, which hides it.
 pub(crate) const TASK_TABLE: &str = "@tasks";
 
 /// The values of a table, by key and by the name of the owning host.

@@ -22,7 +22,8 @@ use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
 
 impl LocalState {
-    /// Creates the state from the stored objects. Nothing is applied to the switch until [`restore`](Self::restore).
+    /// Creates the state from the stored objects. Nothing is applied to the switch until
+    /// [`restore`](Self::restore).
     pub(crate) fn new(
         file: ConfigFile,
         store: Store,
@@ -58,7 +59,8 @@ impl LocalState {
         self.objects = objects;
     }
 
-    /// Plans and applies the initial configuration. In a conflict, the configuration file wins over run-time objects and stored leases.
+    /// Plans and applies the initial configuration. In a conflict, the configuration file wins over
+    /// run-time objects and stored leases.
     pub(crate) fn restore(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -93,7 +95,8 @@ impl LocalState {
                 }
                 full => {
                     let full_plan = full?;
-                    // Inherited cluster objects may not fit the plan, because the previous process may have had a different configuration.
+                    // Inherited cluster objects may not fit the plan, because the previous process
+                    // may have had a different configuration.
                     if !self.drop_unplanned_cluster_objects(full_plan.plan.next.model()) {
                         break full_plan;
                     }
@@ -134,7 +137,8 @@ impl LocalState {
         Ok(store_result.map_err(Error::Store))
     }
 
-    /// Removes unused devices that earlier runs of the daemon left behind in heddle's private namespaces.
+    /// Removes unused devices that earlier runs of the daemon left behind in heddle's private
+    /// namespaces.
     pub(crate) fn clean_private_namespaces(&mut self) {
         let is_endpoint = |name: &str| self.model().endpoints.contains_key(name);
         if let Err(error) = remove_forgotten(self.switch.instance(), is_endpoint) {
@@ -183,7 +187,8 @@ impl LocalState {
         }
     }
 
-    /// Whether the previous process connected the host to its networks without giving them devices of their own.
+    /// Whether the previous process connected the host to its networks without giving them devices
+    /// of their own.
     fn had_only_shared_link(&self) -> bool {
         let is_host_port = |device: &DeviceLocation| {
             let endpoint = device.alias.strip_prefix(self.switch.instance());

@@ -10,7 +10,8 @@ use crate::Error;
 use crate::data_path::UnderlayOverride;
 
 impl LocalState {
-    /// Replans if the underlay in use is no longer the one that the configuration and the swarm ask for.
+    /// Replans if the underlay in use is no longer the one that the configuration and the swarm ask
+    /// for.
     pub(crate) fn follow_underlay(&mut self, cluster: &mut impl ClusterHooks) -> Result<(), Error> {
         let Some(configured) = &self.file.config.underlay else { return Ok(()) };
         let underlay = self.swarm_addresses.underlay(configured, self.underlay_device());
@@ -36,7 +37,8 @@ impl LocalState {
         self.swarm_addresses.complete(file, self.underlay_device())
     }
 
-    /// Whether the configuration leaves the choice of the device to heddle, and that choice may have changed.
+    /// Whether the configuration leaves the choice of the device to heddle, and that choice may
+    /// have changed.
     pub(super) fn may_underlay_move(&mut self) -> bool {
         let configured = self.file.config.underlay.as_ref();
         configured.is_some_and(|underlay| underlay.named_device().is_none())

@@ -64,7 +64,8 @@ fn apply_step(daemon: &mut Daemon, (action, kind, number, variant): Step) {
     let (name, mut body, patch) = request_parts(kind, number, variant);
     body["name"] = json!(name);
     merge_patch::merge(&mut body, patch.clone());
-    // Errors are ignored: many random steps are refused, and a refused step must change neither the model nor the store.
+    // Errors are ignored: many random steps are refused, and a refused step must change neither the
+    // model nor the store.
     let _ = match action {
         Action::Create => daemon.create(kind, body).map(drop),
         Action::Update => daemon.update(kind, &name, patch),

@@ -28,8 +28,8 @@ use pcapng::{Pcapng, Statistics};
 /// The parameters of a capture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The port to capture: an endpoint, a network's parent device, the underlay device or a tunnel peer; or `all` for
-    /// every port, including the ports of heddle's internal IP stack.
+    /// The port to capture: an endpoint, a network's parent device, the underlay device or a tunnel
+    /// peer; or `all` for every port, including the ports of heddle's internal IP stack.
     pub port: String,
     /// A filter expression, as for `heddle trace`.
     pub filter: String,
@@ -70,7 +70,8 @@ pub struct Capture {
     recordings: Vec<Recording>,
     pcapng: Pcapng,
     interfaces: HashMap<PortId, Interface>,
-    /// The forwarding tables as of the last update of the pcapng interfaces. New tables may have new or renamed ports.
+    /// The forwarding tables as of the last update of the pcapng interfaces. New tables may have
+    /// new or renamed ports.
     last_tables: Option<Arc<Tables>>,
     remaining_frames: Option<u64>,
     start_time: Duration,
@@ -88,7 +89,8 @@ struct Interface {
     pcapng_id: u32,
     name: String,
     written_frames: u64,
-    /// The port's count of frames lost to full capture rings, at the time when its pcapng interface was created.
+    /// The port's count of frames lost to full capture rings, at the time when its pcapng interface
+    /// was created.
     missed_at_start: u64,
     /// The port's counters for [`PORT_DROP_REASONS`] when the pcapng interface was created.
     drops_at_start: DeviceDrops,
@@ -139,7 +141,8 @@ impl Capture {
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
         let is_removed = |port: &SelectedPort| find_port(switch, &port.name).as_ref() != Some(port);
         if self.selected_port.as_ref().is_some_and(is_removed) {
-            // The captured port was removed. Frames that are still on the rings may belong to a new port with the same number.
+            // The captured port was removed. Frames that are still on the rings may belong to a new
+            // port with the same number.
             self.remaining_frames = Some(0);
         }
         self.describe_new_ports(switch);
@@ -150,15 +153,18 @@ impl Capture {
         self.pcapng.take_bytes()
     }
 
-    /// Whether the capture has ended, because it has reached its frame limit or the captured port was removed.
+    /// Whether the capture has ended, because it has reached its frame limit or the captured port
+    /// was removed.
     pub fn is_over(&self) -> bool {
         self.remaining_frames == Some(0)
     }
 
-    /// Stops the workers' recorders at once. Frames that are already on the rings can still be read.
+    /// Stops the workers' recorders at once. Frames that are already on the rings can still be
+    /// read.
     pub fn stop(&self, switch: &Switch) {
         for worker in switch.plane.workers() {
-            // The worker returns its old recorder, so that it is freed on this thread. An error means that the worker has stopped.
+            // The worker returns its old recorder, so that it is freed on this thread. An error
+            // means that the worker has stopped.
             drop(worker.ask(|worker| worker.engine().pipeline().record(None)));
         }
     }
@@ -190,7 +196,8 @@ impl Capture {
         for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
             self.describe_port(switch, port, name, &description);
         }
-        // A network without a gateway needs an interface too if it has multicast snooping, since heddle sends IGMP and MLD queries.
+        // A network without a gateway needs an interface too if it has multicast snooping, since
+        // heddle sends IGMP and MLD queries.
         let has_host_port = |row: &Segment| row.host.is_some() || row.snooping.is_some();
         let needs_interface =
             |id| selected.is_none() && tables.segment(id).is_some_and(has_host_port);
@@ -266,7 +273,8 @@ fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
     })
 }
 
-/// A pcapng comment that lists the frames which the port's I/O backend dropped during the capture; `None` if it dropped none.
+/// A pcapng comment that lists the frames which the port's I/O backend dropped during the capture;
+/// `None` if it dropped none.
 fn device_drop_comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
     let describe = |((&reason, before), after): ((&Reason, u64), u64)| {
         let (symbol, sentence) = describe_drop(reason);

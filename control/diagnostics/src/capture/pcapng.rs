@@ -45,7 +45,8 @@ const FLAG_INBOUND: u32 = 1;
 const FLAG_OUTBOUND: u32 = 2;
 
 impl Pcapng {
-    /// Starts a section. `clock_origin` is the wall-clock time at which the workers' clock was zero.
+    /// Starts a section. `clock_origin` is the wall-clock time at which the workers' clock was
+    /// zero.
     pub(super) fn new(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
@@ -119,8 +120,8 @@ impl Pcapng {
     }
 }
 
-/// Encodes a timestamp for a statistics block, which needs the high 32 bits first in any byte order. The library writes one 64-bit number,
-/// so the halves are swapped here.
+/// Encodes a timestamp for a statistics block, which needs the high 32 bits first in any byte
+/// order. The library writes one 64-bit number, so the halves are swapped here.
 fn isb_timestamp(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).rotate_left(32)
 }
@@ -133,7 +134,8 @@ fn drop_comment(event: Event) -> Option<String> {
     }
 }
 
-/// The packet comment that reports a pending checksum or segmentation offload, which would otherwise look like corruption in Wireshark.
+/// The packet comment that reports a pending checksum or segmentation offload, which would
+/// otherwise look like corruption in Wireshark.
 fn offload_comment(offload: Offload) -> Option<String> {
     let has_partial_csum = offload.checksum == Checksum::Partial;
     if !offload.is_super() {
@@ -194,7 +196,8 @@ mod tests {
     fn section_and_interface_blocks_match_the_format() {
         let mut file = Pcapng::new(CLOCK_ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
-        // The section header's body: byte-order magic, version 1.0, unspecified section length, and the `shb_userappl` option.
+        // The section header's body: byte-order magic, version 1.0, unspecified section length, and
+        // the `shb_userappl` option.
         let section_body = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
         assert_eq!(
             to_words(&file.take_bytes()),

@@ -64,7 +64,8 @@ pub fn compose_override(
             needs.add(name, relation, relation.is_outgoing);
         }
     }
-    // The responder has not seen the initiator if that came through a published port, or its host was not observed.
+    // The responder has not seen the initiator if that came through a published port, or its host
+    // was not observed.
     for (_, endpoint) in with_service() {
         for relation in passed(endpoint)
             .filter(|relation| relation.is_outgoing && !was_denied(endpoints, relation))

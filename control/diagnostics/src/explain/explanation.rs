@@ -67,7 +67,8 @@ impl Explanation {
         let out_ports = egress_ports(events);
         let is_delivered = match verdict {
             Some(Verdict::Forward(_) | Verdict::Flood(..)) => !out_ports.is_empty(),
-            // A reply verdict may be an ICMP error or a TCP reset, so the packet counts as delivered only if no drop was recorded.
+            // A reply verdict may be an ICMP error or a TCP reset, so the packet counts as
+            // delivered only if no drop was recorded.
             Some(_) => drops.is_empty(),
             None => false,
         };
@@ -109,7 +110,8 @@ impl Explanation {
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
-            // Omit the drop reason's description if a trace line already contains it, as it usually does.
+            // Omit the drop reason's description if a trace line already contains it, as it usually
+            // does.
             let is_in_trace = trace_lines.iter().any(|line| line.contains(sentence));
             let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
             description.into_iter().chain([format!("  to pass: {remedy}")])

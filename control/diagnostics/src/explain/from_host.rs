@@ -1,4 +1,5 @@
-//! Simulates flows that reach heddle through the host's kernel: DNATed connections to published ports, and traffic of host processes.
+//! Simulates flows that reach heddle through the host's kernel: DNATed connections to published
+//! ports, and traffic of host processes.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -20,13 +21,14 @@ use super::request::{Host, Packet, Protocol, Question};
 pub(super) struct HostKernel<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a HostSetup,
-    /// Whether the state comes from a running daemon rather than a file, so that this host's addresses and firewall can be consulted.
+    /// Whether the state comes from a running daemon rather than a file, so that this host's
+    /// addresses and firewall can be consulted.
     pub(super) is_live: bool,
 }
 
 impl HostKernel<'_> {
-    /// The frame that the host's kernel would pass to heddle, and the kernel's routing and firewall result for it.
-    /// `None` if the flow does not enter through the kernel.
+    /// The frame that the host's kernel would pass to heddle, and the kernel's routing and firewall
+    /// result for it. `None` if the flow does not enter through the kernel.
     pub(super) fn build_ingress_frame(
         &self,
         request: &Question,
@@ -71,7 +73,8 @@ impl HostKernel<'_> {
         )))
     }
 
-    /// How the host's kernel reaches `address`: the switch port, the source and destination MAC addresses, and the host device's name.
+    /// How the host's kernel reaches `address`: the switch port, the source and destination MAC
+    /// addresses, and the host device's name.
     fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
         let Some(device) = self.setup.device_of(address) else {
@@ -94,7 +97,8 @@ impl HostKernel<'_> {
         networks.any(|network| self.model.address_owner(network.id, &target).is_some())
     }
 
-    /// The address to which the kernel DNATs a published port; `None` also if XDP redirects the packet to heddle before netfilter sees it.
+    /// The address to which the kernel DNATs a published port; `None` also if XDP redirects the
+    /// packet to heddle before netfilter sees it.
     fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
@@ -108,7 +112,8 @@ impl HostKernel<'_> {
     }
 }
 
-/// The name of the host's device for a TAP port: the network's Linux bridge if it has one, otherwise the TAP itself.
+/// The name of the host's device for a TAP port: the network's Linux bridge if it has one,
+/// otherwise the TAP itself.
 pub(super) fn host_device_name<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
     let config::Device::Tap { name, .. } = &port.spec.device else { return None };
     Some(model.networks.get(&port.spec.network)?.spec.bridge().unwrap_or(name))

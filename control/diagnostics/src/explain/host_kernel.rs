@@ -24,8 +24,9 @@ pub(super) struct KernelVerdict {
 pub(super) struct HostCapture(Arc<Mutex<Vec<u8>>>);
 
 impl HostCapture {
-    /// The kernel's routing and firewall result for the first captured frame, if its destination is `mac`. The kernel is
-    /// consulted only if `is_live`: a configuration file may be meant for another host.
+    /// The kernel's routing and firewall result for the first captured frame, if its destination is
+    /// `mac`. The kernel is consulted only if `is_live`: a configuration file may be meant for
+    /// another host.
     pub(super) fn kernel_verdict(
         &self,
         [link, device]: [&str; 2],
@@ -56,7 +57,8 @@ impl Write for HostCapture {
 }
 
 impl KernelVerdict {
-    /// The kernel's routing and firewall result for a client's packet to a published port, after DNAT.
+    /// The kernel's routing and firewall result for a client's packet to a published port, after
+    /// DNAT.
     pub(super) fn for_inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.path_to_device(link, device, original) {
             Ok(Some(onward)) => Self::from_path(&onward, flow.is_new),

@@ -174,8 +174,8 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
     candidates.pop().or_else(external_port).ok_or_else(no_sender_error)
 }
 
-/// The ingress port for an external source: the underlay if the destination is this host's address, otherwise the uplink
-/// or host port of the bridged network whose subnet contains the source.
+/// The ingress port for an external source: the underlay if the destination is this host's address,
+/// otherwise the uplink or host port of the bridged network whose subnet contains the source.
 fn ingress_port_of_external_source<'m>(
     model: &'m Model,
     source: IpAddr,
@@ -245,7 +245,8 @@ struct InternalFlow<'m> {
 
 enum NextHop {
     Mac(MacAddr),
-    /// The next hop's MAC address is unknown, so the sender first has to resolve this IP address by ARP or ND.
+    /// The next hop's MAC address is unknown, so the sender first has to resolve this IP address by
+    /// ARP or ND.
     Unknown(IpAddr),
 }
 
@@ -316,8 +317,8 @@ impl<'m> InternalFlow<'m> {
         endpoint.map_or(NextHop::Unknown(next_hop), |endpoint| NextHop::Mac(endpoint.mac))
     }
 
-    /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption, at the peer's
-    /// port.
+    /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption,
+    /// at the peer's port.
     fn encapsulate(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
         let no_network_error = || RequestError::NoNetwork(peer.spec.name.clone());
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network_error)?;
@@ -330,8 +331,8 @@ impl<'m> InternalFlow<'m> {
     }
 }
 
-/// The network in which a flow starts. If the port carries several, prefers one that contains the source or the
-/// destination.
+/// The network in which a flow starts. If the port carries several, prefers one that contains the
+/// source or the destination.
 fn select_network<'m>(
     model: &'m Model,
     ingress: IngressPort<'m>,

@@ -72,7 +72,8 @@ pub enum Error {
 
 const DNS_PORT: u16 = 53;
 
-/// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation can then run on another thread.
+/// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation
+/// can then run on another thread.
 pub struct Simulator {
     model: Model,
     paths: PeerPaths,
@@ -121,7 +122,8 @@ impl Simulator {
         }
     }
 
-    /// The state of a switch that has just started with a configuration file, with all its ports active.
+    /// The state of a switch that has just started with a configuration file, with all its ports
+    /// active.
     pub fn planned(path: &Path) -> Result<Self, Error> {
         let model::check::Summary { model, .. } = model::check::check(path)?;
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
@@ -178,8 +180,8 @@ impl Simulator {
         Ok(Explanation::from_trace(&trace, &names, input.note.clone(), step.or(kernel), offload))
     }
 
-    /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if the frame passes
-    /// through the kernel first.
+    /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if
+    /// the frame passes through the kernel first.
     fn build_ingress_frame(
         &self,
         request: &Question,
@@ -195,7 +197,8 @@ impl Simulator {
         Ok((build_ingress_frame(&self.model, request, is_syn)?, None))
     }
 
-    /// The switch ports that connect to the host's network stack, each with the name and MAC address of its device on the host.
+    /// The switch ports that connect to the host's network stack, each with the name and MAC
+    /// address of its device on the host.
     fn host_devices(&self) -> BTreeMap<PortId, (&str, MacAddr)> {
         let ports = self.model.endpoints.values();
         let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
@@ -206,7 +209,8 @@ impl Simulator {
             .collect()
     }
 
-    /// Builds an offline engine with private copies of the FDB and conntrack entries that the simulated packet can match.
+    /// Builds an offline engine with private copies of the FDB and conntrack entries that the
+    /// simulated packet can match.
     fn build_engine(
         &self,
         input: &IngressFrame,
@@ -255,7 +259,8 @@ impl Simulator {
     }
 }
 
-/// Whether a conntrack entry is a TCP connection between the sockets `source` and `destination`, in either direction.
+/// Whether a conntrack entry is a TCP connection between the sockets `source` and `destination`, in
+/// either direction.
 fn has_tcp_endpoints(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
     let [client, service, backend] =
         [connection.client, connection.service, connection.backend].map(SocketAddr::from);

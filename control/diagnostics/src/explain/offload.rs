@@ -22,7 +22,8 @@ pub struct FlowOffload {
     pub reason: Option<String>,
 }
 
-/// The ports on which a daemon offloads flows to tc programs, or the reason why flow offload is unavailable.
+/// The ports on which a daemon offloads flows to tc programs, or the reason why flow offload is
+/// unavailable.
 pub(super) struct OffloadState(Result<Arc<Devices>, String>);
 
 impl FlowOffload {
@@ -43,7 +44,8 @@ impl OffloadState {
         })
     }
 
-    /// Whether the kernel's fast path would take over the flow of a frame that the pipeline forwards to `egress`.
+    /// Whether the kernel's fast path would take over the flow of a frame that the pipeline
+    /// forwards to `egress`.
     pub(super) fn check_flow(
         &self,
         tables: &Tables,

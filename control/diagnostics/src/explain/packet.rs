@@ -24,8 +24,8 @@ pub(super) fn build_frame(
     [&destination[..], &source, &vlan_tag, &ethertype.to_be_bytes(), packet].concat()
 }
 
-/// Builds an IP packet with `payload` bytes of payload, and returns it with its ethertype. `None` if the addresses
-/// have different IP versions.
+/// Builds an IP packet with `payload` bytes of payload, and returns it with its ethertype. `None`
+/// if the addresses have different IP versions.
 ///
 /// A TCP segment is a SYN if `is_syn`, and otherwise an ACK.
 pub(super) fn ip_packet(
@@ -51,7 +51,8 @@ pub(super) fn ip_packet(
         }
         (Protocol::Icmp, _) => ip.icmpv6_echo_request(1, 1).write(&mut packet, &payload),
         (Protocol::Sctp, _) => {
-            // Ports, verification tag and checksum (RFC 9260, 3.1). The pipeline reads only the ports.
+            // Ports, verification tag and checksum (RFC 9260, 3.1). The pipeline reads only the
+            // ports.
             let header = [&from.to_be_bytes()[..], &to.to_be_bytes(), &[0; 8]].concat();
             ip.write(&mut packet, IpNumber::SCTP, &[header, payload].concat())
         }
@@ -71,7 +72,8 @@ pub(super) fn neighbor_request(
             (MacAddr::BROADCAST, (ethernet::ARP, request.as_bytes().to_vec()))
         }
         [source @ IpAddr::V6(_), IpAddr::V6(target)] => {
-            // The solicitation goes to the solicited-node address (RFC 4291, 2.7.1), and carries the sender's MAC address (RFC 4861, 4.3).
+            // The solicitation goes to the solicited-node address (RFC 4291, 2.7.1), and carries
+            // the sender's MAC address (RFC 4861, 4.3).
             let group = ipv6::solicited_node(target);
             let (ethertype, ip) = ip_builder(source, group.into(), 255)?;
             let body = [&target.octets()[..], &[1, 1], &mac.0].concat();

@@ -67,7 +67,8 @@ pub enum Protocol {
     Icmp,
 }
 
-/// One end of a flow: `10.0.9.65:40000`, `10.0.9.65`, `[fd00:9::65]:80`, `fd00:9::65`, `web-1` or `web-1:80`.
+/// One end of a flow: `10.0.9.65:40000`, `10.0.9.65`, `[fd00:9::65]:80`, `fd00:9::65`, `web-1` or
+/// `web-1:80`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct End {
@@ -95,8 +96,8 @@ pub enum Host {
 pub struct BadEnd(String);
 
 impl Question {
-    /// A copy of the request with container names resolved to endpoint names. For a container with several endpoints, it
-    /// prefers the endpoint that shares a network with the flow's other end.
+    /// A copy of the request with container names resolved to endpoint names. For a container with
+    /// several endpoints, it prefers the endpoint that shares a network with the flow's other end.
     pub(super) fn resolve_container_names(&self, model: &Model) -> Self {
         let resolve_name = |name: &mut String, other_end: Option<&Host>| {
             let shares_network =

@@ -39,7 +39,8 @@ pub(crate) struct FrameTrace {
     pub(crate) reply_events: Vec<TraceEvent>,
 }
 
-/// A forwarding engine without threads or devices. It also does the periodic work of the control thread, such as FDB ageing.
+/// A forwarding engine without threads or devices. It also does the periodic work of the control
+/// thread, such as FDB ageing.
 pub(crate) struct OfflineEngine {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
@@ -80,7 +81,8 @@ impl OfflineEngine {
         let host_pool = pools.remove(1);
         let pool = pools.remove(0);
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
-        // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for its transmission.
+        // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for
+        // its transmission.
         let (producer, trace_events) =
             RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
         switch.set_tracer(Some(Tracer::new(Filter::default(), producer)));
@@ -121,8 +123,8 @@ impl OfflineEngine {
         self.counters.insert(port, counters);
     }
 
-    /// Processes one frame, and transmits the results. Like the daemon, it recounts each load-balancer backend's
-    /// connections once per second.
+    /// Processes one frame, and transmits the results. Like the daemon, it recounts each
+    /// load-balancer backend's connections once per second.
     pub(super) fn process_frame(&mut self, model: &Model, frame: &Frame) -> FrameTrace {
         let tick = frame.time.tick();
         if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
@@ -132,8 +134,9 @@ impl OfflineEngine {
         self.trace_frame(frame.time, frame.port, &frame.bytes)
     }
 
-    /// Releases the IP fragments that wait for their first fragment, if their deadline is at most `limit`. Calls `set_time` before
-    /// transmitting, and returns the fragments' egress ports and drop reasons.
+    /// Releases the IP fragments that wait for their first fragment, if their deadline is at most
+    /// `limit`. Calls `set_time` before transmitting, and returns the fragments' egress ports and
+    /// drop reasons.
     pub(super) fn release_held_fragments(
         &mut self,
         limit: Nanos,
@@ -193,7 +196,8 @@ impl OfflineEngine {
         }
     }
 
-    /// Ages the FDB once per second. Nothing is learned between two frames, so one sweep covers a longer gap.
+    /// Ages the FDB once per second. Nothing is learned between two frames, so one sweep covers a
+    /// longer gap.
     fn age_fdb(&mut self, now: Nanos) {
         let tick = now.tick();
         if self.last_sweep.replace(tick).is_none_or(|last_sweep| last_sweep == tick) {
@@ -203,7 +207,8 @@ impl OfflineEngine {
         let retired_slots = self
             .fdb_sweeper
             .sweep(self.fdb_sweeper.buckets(), |row| tables.is_learned_mac_valid(row, tick));
-        // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new generation.
+        // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new
+        // generation.
         let generation = self.tables.advance();
         self.engine.pipeline().begin(now);
         debug_assert!(self.tables.quiesced(generation));

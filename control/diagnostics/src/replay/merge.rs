@@ -21,12 +21,14 @@ pub(super) struct Frame {
     pub(super) bytes: Vec<u8>,
 }
 
-/// A merge of captures by timestamp. Frames with equal times come in the order in which their captures were added.
-/// Each capture keeps its own order: a timestamp that steps back counts as that of the previous frame.
+/// A merge of captures by timestamp. Frames with equal times come in the order in which their
+/// captures were added. Each capture keeps its own order: a timestamp that steps back counts as
+/// that of the previous frame.
 #[derive(Default)]
 pub(super) struct Merge {
     sources: Vec<InputCapture>,
-    /// A min-heap of the timestamp of each capture's next frame, with that capture's index in `sources`.
+    /// A min-heap of the timestamp of each capture's next frame, with that capture's index in
+    /// `sources`.
     next_times: BinaryHeap<Reverse<(Nanos, usize)>>,
     /// The number of frames returned so far for each ingress port.
     frame_counts: BTreeMap<PortId, u64>,

@@ -101,9 +101,9 @@ pub enum Error {
     Lines(io::Error),
 }
 
-/// Replays captures. With [`Options::json`], `lines` gets one line per input frame: its time in nanoseconds since
-/// 1970, its port and index on that port, the verdict, the drop reason if any, and the egress ports.
-/// After an error, output that was already written stays.
+/// Replays captures. With [`Options::json`], `lines` gets one line per input frame: its time in
+/// nanoseconds since 1970, its port and index on that port, the verdict, the drop reason if any,
+/// and the egress ports. After an error, output that was already written stays.
 pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let model::check::Summary { config, model, .. } = model::check::check(&options.config)?;
     let names: Names = model.ports().map(|(port, name)| (port, name.to_owned())).collect();
@@ -111,7 +111,8 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
     let mut paths = PeerPaths::default();
-    // Derive the ESP IVs from the clock, as the daemon does, so that replaying with a production key cannot reuse an IV.
+    // Derive the ESP IVs from the clock, as the daemon does, so that replaying with a production
+    // key cannot reuse an IV.
     paths.install_static_sas(&model, &StaticSa::load(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in ports_with_captures(&model) {
@@ -151,7 +152,8 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
 /// The names of all ports and peers, by number.
 type Names = BTreeMap<PortId, String>;
 
-/// The ports that have capture files. Tunnel peers have none, because their traffic is in the underlay port's file.
+/// The ports that have capture files. Tunnel peers have none, because their traffic is in the
+/// underlay port's file.
 fn ports_with_captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
     model.ports().filter(|(_, name)| !model.peers.contains_key(*name))
 }

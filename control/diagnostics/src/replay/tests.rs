@@ -1,4 +1,5 @@
-//! Replay tests on a configuration of three networks. The frames are built with `etherparse`, and the captures with `pcap-file`.
+//! Replay tests on a configuration of three networks. The frames are built with `etherparse`, and
+//! the captures with `pcap-file`.
 
 mod overlays;
 mod services;
@@ -91,7 +92,8 @@ impl Replay {
         (summary, String::from_utf8(json_lines).unwrap())
     }
 
-    /// The frames transmitted on `port`, each with its time in nanoseconds since the start of the captures.
+    /// The frames transmitted on `port`, each with its time in nanoseconds since the start of the
+    /// captures.
     fn output_of(&self, port: &str) -> Vec<(u64, Vec<u8>)> {
         let file = File::open(self.options.out.join(format!("{port}.pcap"))).unwrap();
         let mut reader = PcapReader::new(file).unwrap();
@@ -179,7 +181,8 @@ fn echo_v6(source: [u8; 6], from: [u8; 16]) -> Vec<u8> {
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Input frames that produce every kind of verdict in the three networks, and that exercise MAC table ageing.
+/// Input frames that produce every kind of verdict in the three networks, and that exercise MAC
+/// table ageing.
 fn corpus() -> Vec<InputFrame> {
     let (w1, gateway) = ([10, 0, 9, 11], [10, 0, 9, 1]);
     let known_mac = [2, 0, 0, 0, 7, 2];
@@ -229,7 +232,8 @@ const CORPUS_VERDICTS: [Expected; 20] = [
     ("a", 0, "forward", None, &["b"]),
     ("b", 0, "forward", None, &["a"]),
     ("b", 1, "forward", None, &["a"]),
-    // The destination MAC address was last seen 301 s ago, so its FDB entry has aged out and the frame is flooded.
+    // The destination MAC address was last seen 301 s ago, so its FDB entry has aged out and the
+    // frame is flooded.
     ("b", 2, "flood", None, &["a", "c"]),
     ("c", 0, "forward", None, &["b"]),
     ("b", 3, "forward", None, &["c"]),
@@ -277,7 +281,8 @@ fn transmitted_frames_are_written_to_captures() {
     assert_eq!(replay.output_of("alone-2"), []);
     assert_eq!(replay.output_of("a"), corpus_frames(&[15, 16, 17]));
     assert_eq!(replay.output_of("c"), corpus_frames(&[17, 19]));
-    // `w1` gets the replies that the pipeline generates in place, and one reply from heddle's internal IP stack.
+    // `w1` gets the replies that the pipeline generates in place, and one reply from heddle's
+    // internal IP stack.
     let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
     for (_, reply) in replies {
@@ -310,7 +315,8 @@ fn equal_timestamps_keep_the_order_of_the_inputs() {
         let port_of = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
         lines.lines().map(port_of).collect()
     };
-    // A frame whose timestamp is earlier than its predecessor's in the same capture gets the predecessor's timestamp.
+    // A frame whose timestamp is earlier than its predecessor's in the same capture gets the
+    // predecessor's timestamp.
     assert_eq!(port_order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
     replay.options.inputs.reverse();
     assert_eq!(port_order(&replay), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);

@@ -78,7 +78,8 @@ fn vlan_id(tagging: Tagging) -> Option<u16> {
     }
 }
 
-/// The name of a MAC learning outcome, and the second port that it involves, such as the port from which the address moved.
+/// The name of a MAC learning outcome, and the second port that it involves, such as the port from
+/// which the address moved.
 fn learn_outcome(learned: Learned) -> (&'static str, Option<PortId>) {
     match learned {
         Learned::Known => ("known", None),
@@ -136,7 +137,8 @@ fn frame_kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Parses a packet filter. A `port` condition can name a port of `model`, or a container that has a single port.
+/// Parses a packet filter. A `port` condition can name a port of `model`, or a container that has a
+/// single port.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
     let container_port = |name: &str| {
         let attachments = containers::find_endpoints(model, name);

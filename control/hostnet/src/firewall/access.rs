@@ -14,7 +14,8 @@ use crate::{HostSetup, Transit};
 /// The traffic that other firewalls have to forward.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Access {
-    /// The name of the shared link, the TAP between heddle and the host's kernel that all networks can use.
+    /// The name of the shared link, the TAP between heddle and the host's kernel that all networks
+    /// can use.
     pub device: String,
     /// The subnets routed through that device. They determine the IP versions that get allow rules.
     pub subnets: Vec<IpNet>,
@@ -75,8 +76,8 @@ impl Access {
     }
 }
 
-/// The source subnets of packets that heddle passes to the kernel, for the IP version of `transit`. These are the routed subnets or, if
-/// there are none, heddle's own SNAT address.
+/// The source subnets of packets that heddle passes to the kernel, for the IP version of `transit`.
+/// These are the routed subnets or, if there are none, heddle's own SNAT address.
 fn source_subnets(setup: &HostSetup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());

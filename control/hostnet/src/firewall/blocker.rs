@@ -60,7 +60,8 @@ impl Blocker {
             && packet.connection == Connection::New;
         let fix = match uses_zones {
             true => firewalld_fix(table, &self.chain, packet),
-            // Suggest appending an accept rule only if the chain's policy drops the packet: it cannot override an earlier rule.
+            // Suggest appending an accept rule only if the chain's policy drops the packet: it
+            // cannot override an earlier rule.
             false => self.rule.is_none().then(|| append_command(table, &self.chain, packet, stage)),
         };
         Self { fix: fix.unwrap_or_default(), ..self }
@@ -103,7 +104,8 @@ enum RuleScope {
     Output,
     /// Reply packets, in the prerouting hook.
     Replies,
-    /// Before routing: packets from the input device for the host's addresses, by protocol and port.
+    /// Before routing: packets from the input device for the host's addresses, by protocol and
+    /// port.
     LocalDestination,
 }
 
@@ -184,7 +186,8 @@ fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> 
     })
 }
 
-/// The packet's protocol name, which port field holds the server's port, and that port's number; `None` if it has no such port.
+/// The packet's protocol name, which port field holds the server's port, and that port's number;
+/// `None` if it has no such port.
 fn service_port(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
     let protocol_name = match packet.protocol {
         protocol::TCP => "tcp",

@@ -1,4 +1,5 @@
-//! Evaluates a ruleset for a packet. If it is unknown whether a rule matches, both possibilities are followed.
+//! Evaluates a ruleset for a packet. If it is unknown whether a rule matches, both possibilities
+//! are followed.
 
 use std::collections::HashMap;
 
@@ -50,13 +51,15 @@ impl Table {
             evaluation.eval_base_chain(name, chain.policy_drops)
         };
         let certain_stage = stage_for(false);
-        // Reply packets skip NAT chains. The rule listing lacks the chain's type, so infer it from the priority and the actions.
+        // Reply packets skip NAT chains. The rule listing lacks the chain's type, so infer it from
+        // the priority and the actions.
         let may_be_skipped = packet.connection == Connection::Reply
             && (certain_stage.has_nat_priority()
                 || chain.rules.iter().any(|rule| rule.action == Action::Translate));
         match outcome_at(&certain_stage) {
             Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),
-            // Retry with the most likely pre-NAT destination, which excludes rules for other addresses, such as Docker's in `raw`.
+            // Retry with the most likely pre-NAT destination, which excludes rules for other
+            // addresses, such as Docker's in `raw`.
             Outcome::Unknown(_)
                 if matches!(hook, Hook::Prerouting)
                     && outcome_at(&stage_for(true)) == Outcome::Passes =>
@@ -81,7 +84,8 @@ struct Evaluation<'a> {
 struct Verdicts<'a> {
     may_accept: bool,
     may_return: bool,
-    /// The chain and number of the last rule that can drop the packet. The number is `None` for a chain's policy.
+    /// The chain and number of the last rule that can drop the packet. The number is `None` for a
+    /// chain's policy.
     drop_rule: Option<(&'a str, Option<u64>)>,
 }
 
@@ -102,7 +106,8 @@ impl<'a> Evaluation<'a> {
         if let Some(verdicts) = self.verdict_cache.get(name) {
             return *verdicts;
         }
-        // Insert a placeholder to stop recursion: the kernel rejects jump loops, but a listing that raced with a change can contain one.
+        // Insert a placeholder to stop recursion: the kernel rejects jump loops, but a listing that
+        // raced with a change can contain one.
         self.verdict_cache.insert(name, Verdicts { may_return: true, ..Verdicts::default() });
         let verdicts = self.eval_rules(name);
         self.verdict_cache.insert(name, verdicts);

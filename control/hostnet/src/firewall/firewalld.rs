@@ -12,8 +12,9 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes heddle's other bindings, including that of
-/// the shared link `link` if it is not desired. A trailing `+` in a name is a wildcard. Returns whether anything had to change.
+/// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes
+/// heddle's other bindings, including that of the shared link `link` if it is not desired. A
+/// trailing `+` in a name is a wildcard. Returns whether anything had to change.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,
@@ -63,7 +64,8 @@ fn reconcile_device(
     Ok(false)
 }
 
-/// Binds the device to firewalld's zone `trusted`. Returns false if the device is already in another zone.
+/// Binds the device to firewalld's zone `trusted`. Returns false if the device is already in
+/// another zone.
 fn bind_to_zone(device: &str) -> Result<bool, ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let arguments = ["--zone=trusted", &format!("--add-interface={device}")];
@@ -76,7 +78,8 @@ fn bind_to_zone(device: &str) -> Result<bool, ProgramError> {
     Ok(true)
 }
 
-/// Removes the device from the zone `trusted`, unless the administrator has changed the binding or made it permanent.
+/// Removes the device from the zone `trusted`, unless the administrator has changed the binding or
+/// made it permanent.
 fn unbind_from_zone(device: &str) -> Result<(), ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let query_zone = |arguments: &[&str]| match program.run(arguments) {

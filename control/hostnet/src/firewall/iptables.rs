@@ -2,23 +2,27 @@
 //!
 //! They exist only while the chain's policy is `DROP`, and are kept at its end, so they override
 //! the policy but no rule of the administrator. With `host.last_drop_is_policy`, the chain ends
-//! before an unconditional last `DROP` or `REJECT`, and beside Docker the rules exist with any policy.
+//! before an unconditional last `DROP` or `REJECT`, and beside Docker the rules exist with any
+//! policy.
 
 use super::packet::{Field, Version};
 use super::program::{Program, ProgramError};
 use super::ruleset::{Action, Backend, Chain, FORWARD, Rule, Table};
 use super::shared_link::device_names;
 
-/// One of heddle's allow rules, with the device name that it matches. A trailing `+` in the name is a wildcard.
+/// One of heddle's allow rules, with the device name that it matches. A trailing `+` in the name is
+/// a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Allow {
     /// Accepts all packets that arrive from the device.
     From(String),
     /// Accepts replies and connections to published ports that leave through the device.
     To(String),
-    /// Accepts everything to the device. heddle's own nftables table then filters it by the networks' gateway modes.
+    /// Accepts everything to the device. heddle's own nftables table then filters it by the
+    /// networks' gateway modes.
     AllTo(String),
-    /// Accepts frames bridged between the ports of this Linux bridge, which pass through iptables if `br_netfilter` is loaded.
+    /// Accepts frames bridged between the ports of this Linux bridge, which pass through iptables
+    /// if `br_netfilter` is loaded.
     Within(String),
 }
 
@@ -37,11 +41,13 @@ pub(super) fn reconcile(
     };
     let drop_index = last_drop(chain).filter(|_| last_drop_is_policy);
     let (rules, unreachable_rules) = chain.rules.split_at(drop_index.unwrap_or(chain.rules.len()));
-    // Docker's own rules are permanent, so its users expect a change of the policy to lose no packet.
+    // Docker's own rules are permanent, so its users expect a change of the policy to lose no
+    // packet.
     let is_permanent = last_drop_is_policy && chain.rules.iter().any(is_jump_to_docker);
     let needs_rules = chain.policy_drops || drop_index.is_some() || is_permanent;
     let mut edits = plan_edits(unreachable_rules, device, Vec::new());
-    // Those go in a pass of their own, since `iptables -D` removes the first occurrence and shifts the positions.
+    // Those go in a pass of their own, since `iptables -D` removes the first occurrence and shifts
+    // the positions.
     if edits.is_empty() {
         edits = plan_edits(rules, device, if needs_rules { desired(version) } else { Vec::new() });
     }
@@ -72,7 +78,8 @@ pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
 enum Edit {
     /// Appends a rule that is missing from the chain.
     Add,
-    /// Appends a duplicate of the rule. The original is deleted afterwards, so that no packet is dropped during the move.
+    /// Appends a duplicate of the rule. The original is deleted afterwards, so that no packet is
+    /// dropped during the move.
     Copy,
     /// Deletes the first occurrence of the rule.
     Delete,
@@ -83,7 +90,8 @@ fn plan_edits(rules: &[Rule], device: &str, desired: Vec<Allow>) -> Vec<(Edit, A
     let as_own_rule =
         |rule: &Rule| Allow::from_rule(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
     let mut surplus_rules: Vec<_> = rules.iter().filter_map(as_own_rule).collect();
-    // Allow another heddle instance's rules to follow this instance's. Otherwise both would keep moving their rules to the end.
+    // Allow another heddle instance's rules to follow this instance's. Otherwise both would keep
+    // moving their rules to the end.
     let trailing_rules = rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
     let (tail, mut edits): (Vec<_>, _) =
         (trailing_rules.filter_map(as_own_rule).collect(), Vec::new());
@@ -116,8 +124,9 @@ fn apply(
             .chain(rule.split(' '))
             .collect()
     };
-    // After `nft -f` has restored a saved ruleset, a rule's comment may be in a form that only iptables can read. With iptables
-    // 1.8.9 the comment is lost instead: neither heddle nor iptables recognises the rule, so a new one is added.
+    // After `nft -f` has restored a saved ruleset, a rule's comment may be in a form that only
+    // iptables can read. With iptables 1.8.9 the comment is lost instead: neither heddle nor
+    // iptables recognises the rule, so a new one is added.
     if edit == Edit::Add && program.run(&args_for("-C")).is_ok() {
         return Ok(());
     }

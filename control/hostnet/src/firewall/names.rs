@@ -1,6 +1,8 @@
-//! Validates and quotes device, table and chain names for use in firewall rules and suggested shell commands.
+//! Validates and quotes device, table and chain names for use in firewall rules and suggested shell
+//! commands.
 
-/// Whether a name matches `[A-Za-z0-9_][A-Za-z0-9_.-]*`, so that no program can mistake it for a wildcard, an option or syntax.
+/// Whether a name matches `[A-Za-z0-9_][A-Za-z0-9_.-]*`, so that no program can mistake it for a
+/// wildcard, an option or syntax.
 pub(super) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(['.', '-']) && name.chars().all(is_plain_character)
 }
@@ -23,13 +25,14 @@ pub fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Formats a device name for iptables' `-i` or `-o`. A trailing `+` is a wildcard and cannot be escaped, so such a name is matched as a
-/// prefix.
+/// Formats a device name for iptables' `-i` or `-o`. A trailing `+` is a wildcard and cannot be
+/// escaped, so such a name is matched as a prefix.
 pub(super) fn iptables_device(name: &str) -> String {
     shell_word(&format!("{name}{}", if name.ends_with('+') { "+" } else { "" }))
 }
 
-/// Quotes a table or chain name for both the shell and `nft`, which parses its arguments again. `nft` cannot escape a double quote.
+/// Quotes a table or chain name for both the shell and `nft`, which parses its arguments again.
+/// `nft` cannot escape a double quote.
 pub(super) fn nft_quote(name: &str) -> String {
     let needs_no_quotes = is_plain_name(&name.replace('/', "_"))
         && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
@@ -40,7 +43,8 @@ pub(super) fn nft_quote(name: &str) -> String {
     }
 }
 
-/// An `nft` expression that matches a device; `side` is `iif` or `oif`. It uses the ifindex if the name has a wildcard or cannot be quoted.
+/// An `nft` expression that matches a device; `side` is `iif` or `oif`. It uses the ifindex if the
+/// name has a wildcard or cannot be quoted.
 pub(super) fn nft_device_match(side: &str, device: &super::Device) -> String {
     if device.name.contains(['"', '*', '\\']) {
         return format!("{side} {}", device.index);

@@ -51,11 +51,13 @@ impl Flow {
         self.path_from_device(device, device)
     }
 
-    /// Like [`Flow::onward`], for a packet received on a per-network device. heddle's own nftables tables, named after `link`, are ignored.
+    /// Like [`Flow::onward`], for a packet received on a per-network device. heddle's own nftables
+    /// tables, named after `link`, are ignored.
     pub fn path_from_device(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet_from(device);
-        // Of the packets within a network, only those for the gateway reach the kernel. A host that lacks that address DNATs them to itself.
+        // Of the packets within a network, only those for the gateway reach the kernel. A host that
+        // lacks that address DNATs them to itself.
         let is_for_gateway =
             Device::by_mark_towards(self.destination).is_some_and(|network| network.name == device);
         if is_for_gateway || is_local(self.destination)? {
@@ -77,13 +79,15 @@ impl Flow {
         })
     }
 
-    /// Predicts the path of a client's packet that was DNATed from `original` to an address behind `device`. `None` if the client is on
-    /// this host, because locally generated packets pass other netfilter hooks.
+    /// Predicts the path of a client's packet that was DNATed from `original` to an address behind
+    /// `device`. `None` if the client is on this host, because locally generated packets pass other
+    /// netfilter hooks.
     pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
         self.path_to_device(device, device, original)
     }
 
-    /// Like [`Flow::inbound`], for a target behind a per-network device. heddle's own nftables tables, named after `link`, are ignored.
+    /// Like [`Flow::inbound`], for a target behind a per-network device. heddle's own nftables
+    /// tables, named after `link`, are ignored.
     pub fn path_to_device(
         &self,
         link: &str,

@@ -1,4 +1,5 @@
-//! The simulated packet for which firewall rules are evaluated, and the header and metadata fields that rules can match.
+//! The simulated packet for which firewall rules are evaluated, and the header and metadata fields
+//! that rules can match.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
@@ -43,7 +44,8 @@ pub enum Original {
     Same,
     /// The original destination is this address of the host.
     Known(IpAddr),
-    /// The original destination is an unknown address of the host. Holds the most likely one, if there is a guess.
+    /// The original destination is an unknown address of the host. Holds the most likely one, if
+    /// there is a guess.
     Probably(Option<IpAddr>),
 }
 
@@ -71,7 +73,8 @@ pub enum Connection {
     New,
     /// The first packet of a connection whose destination was translated.
     Dnat,
-    /// A reply on a masqueraded connection or, with [`Original::Same`], a reply from a published port.
+    /// A reply on a masqueraded connection or, with [`Original::Same`], a reply from a published
+    /// port.
     Reply,
 }
 
@@ -107,7 +110,8 @@ pub(super) enum Field {
     XtState,
     /// The route type of the destination (`RTN_*`).
     DestinationType,
-    /// The ifindex of the device that routes to the packet's source (reverse path). It is assumed to be the input device.
+    /// The ifindex of the device that routes to the packet's source (reverse path). It is assumed
+    /// to be the input device.
     ReverseIndex,
     /// Whether the host has a route to the packet's source.
     HasReversePath,
@@ -156,7 +160,8 @@ impl Device {
         Some(Self { name: netlink.link_at(index).ok()??.name, index })
     }
 
-    /// The device of the network that has an address and is not in the main routing table, if there is one.
+    /// The device of the network that has an address and is not in the main routing table, if there
+    /// is one.
     pub fn by_mark_towards(address: IpAddr) -> Option<Self> {
         let mut netlink = Netlink::open().ok()?;
         let (_, index) =
@@ -173,7 +178,8 @@ impl Device {
 }
 
 impl Packet {
-    /// A placeholder packet for the input hook, in which only the input device's name is meaningful.
+    /// A placeholder packet for the input hook, in which only the input device's name is
+    /// meaningful.
     pub(super) fn from_device(name: &str) -> Self {
         Self {
             version: Version::V4,

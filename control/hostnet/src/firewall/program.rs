@@ -44,8 +44,8 @@ impl Program {
         file.map(Self).ok_or_else(|| ProgramError::Missing(name.into()))
     }
 
-    /// Finds the iptables program of a back end; `suffix` is empty or `-save`. Some distributions install only one back end, as plain
-    /// `iptables`.
+    /// Finds the iptables program of a back end; `suffix` is empty or `-save`. Some distributions
+    /// install only one back end, as plain `iptables`.
     pub(super) fn iptables(
         backend: Backend,
         version: Version,

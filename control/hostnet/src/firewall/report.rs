@@ -17,7 +17,8 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
 }
 
-/// Like [`inspect`], for several devices with their subnets. heddle's own nftables tables, named after `link`, are ignored.
+/// Like [`inspect`], for several devices with their subnets. heddle's own nftables tables, named
+/// after `link`, are ignored.
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
     let mut auto_ruleset = ruleset.clone();
@@ -116,7 +117,8 @@ impl Report {
         port: Option<u16>,
     ) -> Outcome {
         let source = peer.unwrap_or(version.internet_address());
-        // Set a real destination address. If it were unknown, rules for other addresses (the kubelet's for 127.0.0.0/8) could match.
+        // Set a real destination address. If it were unknown, rules for other addresses (the
+        // kubelet's for 127.0.0.0/8) could match.
         let destination = source_address_for(source);
         self.ruleset.evaluate(&Packet {
             version,

@@ -44,7 +44,8 @@ pub(super) struct Chain {
     pub rules: Vec<Rule>,
 }
 
-/// A firewall rule. A rule with a verdict map is expanded into one `Rule` per map element, all with the same `number`.
+/// A firewall rule. A rule with a verdict map is expanded into one `Rule` per map element, all with
+/// the same `number`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Rule {
     /// The line number in iptables, or the handle in a native table.
@@ -73,8 +74,9 @@ pub(super) enum Action {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// Matches if the field, ANDed with `mask`, lies in one of `ranges` (in none if `negated`). Values are compared bytewise, up to the
-    /// length of the range's bounds. Bytes beyond the end of `mask` are not masked.
+    /// Matches if the field, ANDed with `mask`, lies in one of `ranges` (in none if `negated`).
+    /// Values are compared bytewise, up to the length of the range's bounds. Bytes beyond the end
+    /// of `mask` are not masked.
     Test { field: Field, mask: Vec<u8>, ranges: Vec<RangeInclusive<Vec<u8>>>, negated: bool },
     /// The result is the same for all evaluated packets.
     Constant(bool),
@@ -86,7 +88,8 @@ pub(super) enum Condition {
 pub(super) const FORWARD: &str = "FORWARD";
 
 impl Ruleset {
-    /// A copy of the ruleset with the allow rules that heddle adds for `device` under `firewall = "auto"`.
+    /// A copy of the ruleset with the allow rules that heddle adds for `device` under
+    /// `firewall = "auto"`.
     pub(super) fn with_allow_rules(&self, device: &str) -> Self {
         let mut ruleset = self.clone();
         ruleset.add_allow_rules(device);
@@ -119,7 +122,8 @@ impl Ruleset {
         }
     }
 
-    /// The sorted names of Docker's bridges, taken from the output devices in Docker's forwarding chains.
+    /// The sorted names of Docker's bridges, taken from the output devices in Docker's forwarding
+    /// chains.
     pub(super) fn docker_bridges(&self) -> Vec<String> {
         let mut rules: Vec<&Rule> = Vec::new();
         for table in &self.tables {
@@ -157,7 +161,8 @@ impl Table {
         }
     }
 
-    /// Whether firewalld has assigned a zone to `device`, judging by the rules in its zone dispatch chains.
+    /// Whether firewalld has assigned a zone to `device`, judging by the rules in its zone dispatch
+    /// chains.
     pub(super) fn has_zone(&self, device: &str) -> bool {
         let stage = Stage::new(&Packet::from_device(device), Hook::Input, 0, false);
         let is_dispatch =
@@ -197,7 +202,8 @@ impl Condition {
         Self::masked(field, bits.to_ne_bytes().into(), vec![0; 4]).negated_if(true)
     }
 
-    /// A condition that `field` equals a device name. As in iptables, a trailing `+` matches any suffix.
+    /// A condition that `field` equals a device name. As in iptables, a trailing `+` matches any
+    /// suffix.
     pub(super) fn device_is(field: Field, name: &str) -> Self {
         let prefix = name.strip_suffix('+').map_or_else(|| format!("{name}\0"), str::to_owned);
         Self::equals(field, prefix.into_bytes())

@@ -1,6 +1,6 @@
-//! Foreign rules that were written for the shared link, `heddle-out`. Releases 147231e and 713f164 pass all networks
-//! through it, and translate published ports to placeholder addresses. Such a rule stops matching when a network gets
-//! a device of its own.
+//! Foreign rules that were written for the shared link, `heddle-out`. Releases 147231e and 713f164
+//! pass all networks through it, and translate published ports to placeholder addresses. Such a
+//! rule stops matching when a network gets a device of its own.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,7 +15,8 @@ use super::packet::{Connection, Device, Field, Original, Packet, Version};
 use super::read;
 use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 
-/// A foreign rule that depends on the shared link. `Display` names it, and says what to write instead.
+/// A foreign rule that depends on the shared link. `Display` names it, and says what to write
+/// instead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedLinkRule {
     /// The rule, its chain and its table.
@@ -24,7 +25,8 @@ pub struct SharedLinkRule {
     advice: String,
 }
 
-/// A published port that the kernel translates to another number: its protocol, and its number before and after.
+/// A published port that the kernel translates to another number: its protocol, and its number
+/// before and after.
 pub type MappedPort = (u8, [u16; 2]);
 
 /// Only this many mapped ports are evaluated, so that thousands of ports do not delay a start.
@@ -39,8 +41,9 @@ const SHARED_LINK_RANGES: [(IpAddr, usize); 4] = [
     (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x65, 0, 0, 0, 0)), 8),
 ];
 
-/// Finds other programs' rules that match `device` in a chain that has no rule for the per-network devices, whose names start with
-/// `prefix`. Also finds rules that block the host port of an entry of `ports` but not its DNAT target port.
+/// Finds other programs' rules that match `device` in a chain that has no rule for the per-network
+/// devices, whose names start with `prefix`. Also finds rules that block the host port of an entry
+/// of `ports` but not its DNAT target port.
 pub fn shared_link_rules(
     device: &str,
     prefix: &str,
@@ -161,7 +164,8 @@ fn link_rules_in_chain(
     link_rules.collect()
 }
 
-/// Reports a firewalld zone that the administrator has assigned to `device`, unless the per-network devices have a zone too.
+/// Reports a firewalld zone that the administrator has assigned to `device`, unless the per-network
+/// devices have a zone too.
 fn shared_link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
     let is_trusted_binding = |rule: &Rule| {
         let mut names = rule.conditions.iter().flat_map(device_names);
@@ -177,7 +181,8 @@ fn shared_link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedL
     })
 }
 
-/// The device names that a condition compares against. A name without a NUL terminator is a prefix match.
+/// The device names that a condition compares against. A name without a NUL terminator is a prefix
+/// match.
 pub(super) fn device_names(condition: &Condition) -> impl Iterator<Item = &[u8]> {
     let ranges = match condition {
         Condition::Test { field: Field::InputName | Field::OutputName, ranges, .. } => &ranges[..],
@@ -191,8 +196,9 @@ fn has_index(condition: &Condition, index: [u8; 4]) -> bool {
         if index != [0; 4] && ranges.iter().any(|range| *range.start() == index))
 }
 
-/// The entry of [`SHARED_LINK_RANGES`] with which a condition compares the destination address, if any. Matches on sets or on the source
-/// are ignored, because bogon filters list 240.0.0.0/4 that way.
+/// The entry of [`SHARED_LINK_RANGES`] with which a condition compares the destination address, if
+/// any. Matches on sets or on the source are ignored, because bogon filters list 240.0.0.0/4 that
+/// way.
 fn matched_link_range(condition: &Condition) -> Option<IpAddr> {
     let Condition::Test { field: Field::Network(offset, _), ranges, .. } = condition else {
         return None;

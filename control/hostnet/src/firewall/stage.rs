@@ -22,8 +22,8 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// The packet as a chain with this hook and priority sees it. With `assume_probable`, a guessed pre-NAT destination is treated as
-    /// known.
+    /// The packet as a chain with this hook and priority sees it. With `assume_probable`, a guessed
+    /// pre-NAT destination is treated as known.
     pub(super) fn new(
         routed_packet: &Packet,
         hook: Hook,
@@ -49,7 +49,8 @@ impl Stage {
                 packet.destination = original_dest.filter(|_| is_before_dnat);
                 destination_type = is_before_dnat.then(|| RTN_LOCAL.to_ne_bytes().to_vec());
                 match routed_packet.connection {
-                    // A reply's port before NAT is unknown, because masquerading keeps a source port only if that port is free.
+                    // A reply's port before NAT is unknown, because masquerading keeps a source
+                    // port only if that port is free.
                     Connection::Reply if !assume_probable => packet.destination_port = None,
                     Connection::Dnat if is_before_dnat => packet.connection = Connection::New,
                     Connection::Dnat => is_nat_status_known = false,
@@ -69,7 +70,8 @@ impl Stage {
         !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK_PRIO
     }
 
-    /// Whether `routed_packet` is for a published port, and DNAT has already rewritten its destination at this stage.
+    /// Whether `routed_packet` is for a published port, and DNAT has already rewritten its
+    /// destination at this stage.
     pub(super) fn is_after_dnat(&self, routed_packet: &Packet) -> bool {
         routed_packet.connection == Connection::Dnat && self.priority > DNAT_PRIO
     }

@@ -256,7 +256,8 @@ fn heddle_tables_are_not_reported_as_blocking() {
     });
 }
 
-/// Sends real datagrams through rules that match ports and addresses, and compares their fate with the prediction.
+/// Sends real datagrams through rules that match ports and addresses, and compares their fate with
+/// the prediction.
 #[test]
 fn predicted_input_verdicts_match_those_of_the_kernel() {
     in_test_netns(|_| {
@@ -271,7 +272,8 @@ fn predicted_input_verdicts_match_those_of_the_kernel() {
         for server in &servers {
             client.send_to(b"x", server.local_addr().unwrap()).unwrap();
         }
-        // No rule blocks the last port, so the arrival of its datagram shows that the kernel has processed all earlier ones.
+        // No rule blocks the last port, so the arrival of its datagram shows that the kernel has
+        // processed all earlier ones.
         servers[12].set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         servers[12].peek(&mut [0]).unwrap();
         for (server, port) in servers.iter().zip(7000..) {

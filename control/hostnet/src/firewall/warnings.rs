@@ -23,8 +23,8 @@ impl Warnings {
         self.last_messages == self.logged_messages
     }
 
-    /// Evaluates the rules and logs those that block. A result must occur twice in a row to be logged, because firewalls briefly block all
-    /// traffic while they reload.
+    /// Evaluates the rules and logs those that block. A result must occur twice in a row to be
+    /// logged, because firewalls briefly block all traffic while they reload.
     pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, setup: &HostSetup) {
         let messages_by_rule = messages(ruleset, access, setup);
         if messages_by_rule == self.last_messages {
@@ -51,7 +51,8 @@ struct BlockedTraffic {
     needs_allow_rules: bool,
 }
 
-/// Maximum number of network devices for which the rules are evaluated; they serve as a sample of all devices.
+/// Maximum number of network devices for which the rules are evaluated; they serve as a sample of
+/// all devices.
 const MAX_SAMPLED_DEVICES: usize = 32;
 
 fn messages(ruleset: &Ruleset, access: &Access, setup: &HostSetup) -> BTreeMap<String, String> {
@@ -63,7 +64,8 @@ fn messages(ruleset: &Ruleset, access: &Access, setup: &HostSetup) -> BTreeMap<S
     let mut devices: Vec<_> = sampled_devices
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
-    // If networks have their own devices, skip the pseudo-subnet that consists of heddle's SNAT address on the shared link.
+    // If networks have their own devices, skip the pseudo-subnet that consists of heddle's SNAT
+    // address on the shared link.
     let should_sample =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices.push((

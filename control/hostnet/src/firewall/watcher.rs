@@ -20,7 +20,8 @@ use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
 use crate::HostSetup;
 
-/// A handle to the firewall thread, which starts on first use. Dropping the handle leaves the allow rules in place.
+/// A handle to the firewall thread, which starts on first use. Dropping the handle leaves the allow
+/// rules in place.
 #[derive(Debug, Default)]
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
@@ -32,7 +33,8 @@ pub struct Watcher {
 
 /// The traffic to allow, and the devices of its networks.
 type Request = (Access, HostSetup);
-/// The names of Docker's bridges, passed from the firewall thread after it reads the rules; `None` once they have been taken.
+/// The names of Docker's bridges, passed from the firewall thread after it reads the rules; `None`
+/// once they have been taken.
 type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
 impl Watcher {
@@ -57,7 +59,8 @@ impl Watcher {
         self.set_desired(Some((access, without_forwards)));
     }
 
-    /// The names of the bridges in Docker's firewall rules; `None` unless the rules have been read again since the last call.
+    /// The names of the bridges in Docker's firewall rules; `None` unless the rules have been read
+    /// again since the last call.
     pub(crate) fn take_docker_bridges(&self) -> Option<Vec<String>> {
         self.docker_bridges.lock().ok()?.take()
     }
@@ -138,7 +141,8 @@ fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges
     }
 }
 
-/// Returns the reconciler for `access`, after removing the allow rules of a device that is no longer used.
+/// Returns the reconciler for `access`, after removing the allow rules of a device that is no
+/// longer used.
 fn replace_reconciler(
     old: Option<Reconciler>,
     desired: Option<Request>,
@@ -202,7 +206,8 @@ impl Reconciler {
                     .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
                 self.read_rules(now);
-                // If the edits changed the ruleset, evaluate it in the next poll, after it has been read again.
+                // If the edits changed the ruleset, evaluate it in the next poll, after it has been
+                // read again.
                 if self.has_changed {
                     return;
                 }
@@ -252,7 +257,8 @@ impl Reconciler {
                 Ok(None) => {}
                 Err(error) => self.log_failure("cannot read the host's rules", &error),
             }
-            // Pause for 20 times the read's duration, so that a large, constantly changing ruleset costs at most 5 % of a core.
+            // Pause for 20 times the read's duration, so that a large, constantly changing ruleset
+            // costs at most 5 % of a core.
             let backoff = (start.elapsed() * 20).min(MAX_BACKOFF);
             self.next_read[index] = Some(now + backoff.max(interval));
         }
@@ -269,7 +275,8 @@ impl Reconciler {
         Ok(tables)
     }
 
-    /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come first in the ruleset.
+    /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come
+    /// first in the ruleset.
     fn replace_tables(&mut self, is_legacy: bool, tables: Vec<Table>) {
         let current_tables = &mut self.ruleset.tables;
         let legacy_start =
@@ -296,5 +303,6 @@ impl Reconciler {
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// A rule edit that had no effect is retried this many times, after 1, 2, 4 … seconds, and then only when the rules change.
+/// A rule edit that had no effect is retried this many times, after 1, 2, 4 … seconds, and then
+/// only when the rules change.
 const MAX_EDIT_RETRIES: u32 = 7;

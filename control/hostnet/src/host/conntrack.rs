@@ -1,5 +1,5 @@
-//! Decides when the kernel's stale conntrack entries are deleted. A change waits for that only if it reassigns an address or a subnet
-//! that still has some, or if it moves a UDP port.
+//! Decides when the kernel's stale conntrack entries are deleted. A change waits for that only if
+//! it reassigns an address or a subnet that still has some, or if it moves a UDP port.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,11 +19,13 @@ use crate::stale::{self, Changes};
 #[derive(Debug, Default)]
 pub(super) struct Cleanup {
     pub(super) rules: SharedRules,
-    /// The addresses and subnets that the current change releases. Their old owners can still open connections.
+    /// The addresses and subnets that the current change releases. Their old owners can still open
+    /// connections.
     releasing: Changes,
     /// Whether the same change assigns one of those again.
     has_reassignment: bool,
-    /// Each kind of change has its own passes, so that a reused address does not wait for a dump of the whole table.
+    /// Each kind of change has its own passes, so that a reused address does not wait for a dump of
+    /// the whole table.
     for_addresses: Cleaner,
     for_subnets: Cleaner,
     pub(super) for_rules: Cleaner,
@@ -43,8 +45,8 @@ impl Cleanup {
         self.for_subnets.wait_for(&self.rules, has_subnet);
     }
 
-    /// Deletes the entries of published ports that were removed or changed. Their next packets would be translated to addresses that
-    /// may have been reassigned.
+    /// Deletes the entries of published ports that were removed or changed. Their next packets
+    /// would be translated to addresses that may have been reassigned.
     pub(super) fn withdraw_forwards(&mut self, forwards: Vec<Forward>) {
         let mut selections = Vec::new();
         for old in forwards.iter().map(|old| &old.publication).filter(|old| old.protocol != TCP) {
@@ -54,8 +56,8 @@ impl Cleanup {
         let changes = &mut self.for_rules.queued;
         changes.rules |= !forwards.is_empty();
         changes.old_forwards.extend(forwards);
-        // The next pass catches the entries of packets that were in flight. TCP entries stay until then, because the resets for their
-        // clients need them.
+        // The next pass catches the entries of packets that were in flight. TCP entries stay until
+        // then, because the resets for their clients need them.
         if !selections.is_empty() {
             selections.push(Selection::Ipv6);
             let is_not_tcp = |entry: &Entry| entry.protocol != TCP;
@@ -65,17 +67,20 @@ impl Cleanup {
 }
 
 impl Host {
-    /// Schedules the deletion of the conntrack entries of an address that an endpoint of `network` has
-    /// released. They are deleted at the latest when the address is [reused](Host::reuse_address).
+    /// Schedules the deletion of the conntrack entries of an address that an endpoint of `network`
+    /// has released. They are deleted at the latest when the address is
+    /// [reused](Host::reuse_address).
     pub fn release_address(&mut self, network: &str, address: IpAddr) {
-        // Routed subnets are disjoint, so only the last one that starts at or before the address can contain it.
+        // Routed subnets are disjoint, so only the last one that starts at or before the address
+        // can contain it.
         let route = self.record.routed.range(..=IpNet::from(address)).next_back();
         if route.is_some_and(|(prefix, owner)| prefix.contains(&address) && owner == network) {
             self.cleanup.releasing.released_ips.insert(address);
         }
     }
 
-    /// Whether [`Host::reuse_address`] would block, because the entries of the address's previous owner are still being deleted.
+    /// Whether [`Host::reuse_address`] would block, because the entries of the address's previous
+    /// owner are still being deleted.
     pub fn is_releasing(&mut self, address: IpAddr) -> bool {
         let Cleanup { for_addresses, rules, .. } = &mut self.cleanup;
         for_addresses.poll(rules);
@@ -83,7 +88,8 @@ impl Host {
             && for_addresses.is_pending(|changes| changes.released_ips.contains(&address))
     }
 
-    /// Records that an endpoint is about to get this address, so that a previous owner's conntrack entries are deleted first.
+    /// Records that an endpoint is about to get this address, so that a previous owner's conntrack
+    /// entries are deleted first.
     pub fn reuse_address(&mut self, address: IpAddr) {
         let cleanup = &mut self.cleanup;
         let has_address = |changes: &Changes| changes.released_ips.contains(&address);
@@ -91,8 +97,8 @@ impl Host {
         cleanup.for_addresses.wait_for(&cleanup.rules, has_address);
     }
 
-    /// Deletes the conntrack entries of addresses and subnets that are being reassigned. Call it before the new tables
-    /// are published, or the new endpoint would receive the replies.
+    /// Deletes the conntrack entries of addresses and subnets that are being reassigned. Call it
+    /// before the new tables are published, or the new endpoint would receive the replies.
     pub fn begin_handover(&mut self) {
         let cleanup = &mut self.cleanup;
         if cleanup.has_reassignment {
@@ -100,8 +106,9 @@ impl Host {
         }
     }
 
-    /// Call it after the new tables are published. It deletes the entries of reassigned addresses again, since the old endpoint may have
-    /// opened connections meanwhile, or else starts to delete those of the released ones.
+    /// Call it after the new tables are published. It deletes the entries of reassigned addresses
+    /// again, since the old endpoint may have opened connections meanwhile, or else starts to
+    /// delete those of the released ones.
     pub fn end_handover(&mut self) {
         let cleanup = &mut self.cleanup;
         let released = std::mem::take(&mut cleanup.releasing);
@@ -114,8 +121,8 @@ impl Host {
         cleanup.for_subnets.poll(&cleanup.rules);
     }
 
-    /// The ports among `ports` that conntrack entries use as the source port of a connection from this host; all of them if the table
-    /// cannot be read.
+    /// The ports among `ports` that conntrack entries use as the source port of a connection from
+    /// this host; all of them if the table cannot be read.
     pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
         let mut candidates = BTreeSet::new();
         for (protocol, range) in ports {
@@ -132,7 +139,8 @@ impl Host {
         self.log_result("list conntrack entries", result).map_or(candidates, |()| used_ports)
     }
 
-    /// Deletes all outdated conntrack entries now. Call it before exiting, because the next process cannot tell which are outdated.
+    /// Deletes all outdated conntrack entries now. Call it before exiting, because the next process
+    /// cannot tell which are outdated.
     pub fn flush_conntrack(&mut self) {
         self.end_handover();
         let Cleanup { for_addresses, for_subnets, for_rules, rules, .. } = &mut self.cleanup;

@@ -1,7 +1,9 @@
-//! Which networks stay on the shared link, `heddle-out`, after an upgrade from release 147231e or 713f164.
+//! Which networks stay on the shared link, `heddle-out`, after an upgrade from release 147231e or
+//! 713f164.
 //!
-//! The administrator's rules for that device stop matching when a network gets a device of its own, and heddle cannot know all such
-//! rules. So networks leave the shared link only on request, and until then new networks use it too.
+//! The administrator's rules for that device stop matching when a network gets a device of its own,
+//! and heddle cannot know all such rules. So networks leave the shared link only on request, and
+//! until then new networks use it too.
 
 use std::collections::BTreeSet;
 
@@ -22,12 +24,14 @@ impl Host {
         self.record.shared != SharedLink::default()
     }
 
-    /// Whether a previous process has left a `host.json`, as all do since version 0.2.0. Call it before [`Host::inherit_networks`].
+    /// Whether a previous process has left a `host.json`, as all do since version 0.2.0. Call it
+    /// before [`Host::inherit_networks`].
     pub const fn has_record(&self) -> bool {
         !self.has_no_record
     }
 
-    /// Sets the networks that a previous process routed through the shared link. Used only if that process left no `host.json`.
+    /// Sets the networks that a previous process routed through the shared link. Used only if that
+    /// process left no `host.json`.
     pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
         if std::mem::take(&mut self.has_no_record) && !networks.is_empty() {
             self.record.shared = SharedLink::with_all(networks);
@@ -55,7 +59,8 @@ impl Host {
         }
     }
 
-    /// Gives all networks devices of their own from now on, and returns those that were on the shared link.
+    /// Gives all networks devices of their own from now on, and returns those that were on the
+    /// shared link.
     ///
     /// # Errors
     ///
@@ -82,7 +87,8 @@ impl Host {
         is_requested && self.leave_shared_link().is_ok_and(|moved| !moved.is_empty())
     }
 
-    /// Logs the networks that are on the shared link, and the firewall rules that are known to depend on it.
+    /// Logs the networks that are on the shared link, and the firewall rules that are known to
+    /// depend on it.
     pub fn warn_of_shared_link(&self, outside: &Outside, ports: &[MappedPort]) {
         let device = outside.device_name();
         match shared_link_rules(&device, &outside.device_prefix(), ports) {

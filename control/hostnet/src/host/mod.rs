@@ -27,8 +27,8 @@ use crate::{Forward, HostSetup, forwarding, link};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After a maintenance pass, the next is delayed by the pass's duration times this factor, up to [`MAX_BACKOFF`]. Listing routes or
-/// conntrack entries is slow on some hosts.
+/// After a maintenance pass, the next is delayed by the pass's duration times this factor, up to
+/// [`MAX_BACKOFF`]. Listing routes or conntrack entries is slow on some hosts.
 const BACKOFF_FACTOR: u32 = 10;
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const IP_VERSIONS: [bool; 2] = [true, false];
@@ -55,7 +55,8 @@ pub struct Host {
     docker_bridges: Vec<String>,
     /// The ifindex of the shared link, heddle's TAP to the host's kernel.
     link_ifindex: Option<u32>,
-    /// The routes through the shared link, for IPv4 and IPv6; `None` if they must be read from the kernel.
+    /// The routes through the shared link, for IPv4 and IPv6; `None` if they must be read from the
+    /// kernel.
     link_routes: [Option<BTreeSet<Prefix>>; 2],
     /// The tables as they were installed, by name.
     tables: BTreeMap<String, TableWithSets>,
@@ -106,7 +107,8 @@ impl Host {
         self.own_devices = bridges.into_iter().collect();
     }
 
-    /// Sets the permanent neighbour entry of an address on a network's device, or removes any entry of it.
+    /// Sets the permanent neighbour entry of an address on a network's device, or removes any entry
+    /// of it.
     pub fn set_neighbor(&mut self, device: &str, address: IpAddr, mac: Option<MacAddr>) {
         if self.devices.set_neighbor(device, address, mac).is_err() {
             self.devices.invalidate();
@@ -114,7 +116,8 @@ impl Host {
         }
     }
 
-    /// Chooses which subnets get a host route through `device`. Returns whether the set of routed subnets has changed.
+    /// Chooses which subnets get a host route through `device`. Returns whether the set of routed
+    /// subnets has changed.
     pub fn choose_routes(
         &mut self,
         device: &str,
@@ -171,7 +174,8 @@ impl Host {
         if difference == Difference::None {
             return;
         }
-        // Skip the conntrack dump, which takes over 10 ms, if only TCP ports are added: they make no existing entry stale.
+        // Skip the conntrack dump, which takes over 10 ms, if only TCP ports are added: they make
+        // no existing entry stale.
         let needs_no_pass = difference == Difference::AddedTcpPorts
             && !self.cleanup.for_rules.queued.rules
             && self.verify_kernel();
@@ -190,7 +194,8 @@ impl Host {
         }
     }
 
-    /// Removes the DNAT rules of the published ports that are not in `kept`. Call it while the routes to their targets still exist.
+    /// Removes the DNAT rules of the published ports that are not in `kept`. Call it while the
+    /// routes to their targets still exist.
     pub fn withdraw(&mut self, kept: &[Forward]) {
         let Some(mut setup) = self.setup.clone() else { return };
         setup.forwards.retain(|old| kept.iter().any(|new| new.publication == old.publication));
@@ -203,7 +208,8 @@ impl Host {
         std::mem::replace(&mut self.setup, setup).map(|old| old.forwards).unwrap_or_default()
     }
 
-    /// Installs the setup's rules, and deletes the conntrack entries of published ports that were removed or changed.
+    /// Installs the setup's rules, and deletes the conntrack entries of published ports that were
+    /// removed or changed.
     fn install_rules(&mut self, mut old_forwards: Vec<Forward>) {
         self.cleanup.rules.set(self.setup.clone().unwrap_or_default());
         let forward_key = |Forward { publication, .. }: &Forward| {
@@ -220,7 +226,8 @@ impl Host {
         self.cleanup.withdraw_forwards(old_forwards);
     }
 
-    /// Stops maintaining the host's configuration without removing it. Used while heddle lacks its device, which another instance may own.
+    /// Stops maintaining the host's configuration without removing it. Used while heddle lacks its
+    /// device, which another instance may own.
     pub fn suspend(&mut self) {
         self.replace_setup(None);
         self.tables.clear();
@@ -234,7 +241,8 @@ impl Host {
             self.install_rules(old_forwards);
         }
         self.configure_link();
-        // While the table that restricts forwarding stays installed, keep watching for Docker's bridges, which it must exempt.
+        // While the table that restricts forwarding stays installed, keep watching for Docker's
+        // bridges, which it must exempt.
         self.firewall_watcher.allow(self.record.guarded.clone().map(Access::empty));
     }
 
@@ -296,7 +304,8 @@ impl Host {
         routes_changed || is_due && self.step_errors.contains_key(LIST_ROUTES_STEP)
     }
 
-    /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether relevant routes may have.
+    /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether
+    /// relevant routes may have.
     fn poll_events(&mut self) -> (bool, bool) {
         let changes = match self.monitor.as_mut().map(Monitor::take) {
             Some(RouteEvents::Of(changes)) => changes,
@@ -314,7 +323,8 @@ impl Host {
         };
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
-        // When a device loses its carrier or address, the kernel deletes its IPv4 routes without sending a route event.
+        // When a device loses its carrier or address, the kernel deletes its IPv4 routes without
+        // sending a route event.
         let has_route_conflict =
             conflicts.values().any(|cause| matches!(cause, Conflict::Route(_)));
         let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
@@ -323,7 +333,8 @@ impl Host {
         (self.devices.handle_link_events(&changes.links) || link_changed, routes_changed)
     }
 
-    /// Configures the per-network devices and then the shared link, so that an address that moves between them is never missing.
+    /// Configures the per-network devices and then the shared link, so that an address that moves
+    /// between them is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
         let devices = self.setup.as_ref().map_or(&[][..], |setup| &setup.devices);
@@ -353,7 +364,8 @@ impl Host {
         self.state_dir.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
     }
 
-    /// Logs the error of the configuration step `step`, unless that step failed with the same error last time.
+    /// Logs the error of the configuration step `step`, unless that step failed with the same error
+    /// last time.
     fn log_result<T>(&mut self, step: &'static str, result: Result<T, impl ToString>) -> Option<T> {
         let error = result.as_ref().err().map(ToString::to_string);
         match error {

@@ -28,7 +28,8 @@ impl Host {
         is_intact
     }
 
-    /// Whether exactly one nftables transaction, heddle's own, was committed since [`Self::verify_kernel`] last checked the tables.
+    /// Whether exactly one nftables transaction, heddle's own, was committed since
+    /// [`Self::verify_kernel`] last checked the tables.
     pub(super) fn was_only_commit(&mut self) -> bool {
         let expected_gen = self.nft_generation.and_then(|generation| generation.checked_add(1));
         let current_gen = self.nftables().and_then(Nftables::generation);

@@ -1,7 +1,8 @@
 //! An index of other programs' routes in the main table, which can hold all routes of the Internet.
 //!
-//! Events add to the index, and nothing removes from it, because the kernel deletes routes without an event. So it can rule out a
-//! conflict by itself, and only a conflict has to be confirmed by a dump.
+//! Events add to the index, and nothing removes from it, because the kernel deletes routes without
+//! an event. So it can rule out a conflict by itself, and only a conflict has to be confirmed by a
+//! dump.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -76,7 +77,8 @@ impl MainTable {
         }
     }
 
-    /// The routes to the prefix of a candidate, and the next hops in it. Without candidates, those that a new subnet should avoid.
+    /// The routes to the prefix of a candidate, and the next hops in it. Without candidates, those
+    /// that a new subnet should avoid.
     fn conflicts(&self, candidates: Option<&[Candidate]>) -> Vec<IpNet> {
         let Some(candidates) = candidates else {
             let routes = self.prefixes.iter().copied().filter(|route| !is_default(*route));
@@ -92,7 +94,8 @@ impl MainTable {
     }
 }
 
-/// Whether a route is a default route, or one with which VPN clients override that: its two halves, or 2000::/3.
+/// Whether a route is a default route, or one with which VPN clients override that: its two halves,
+/// or 2000::/3.
 fn is_default(route: IpNet) -> bool {
     route.prefix_len() <= if route.addr().is_ipv4() { 1 } else { 3 }
 }

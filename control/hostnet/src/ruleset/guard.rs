@@ -1,4 +1,5 @@
-//! The guard table, which stops the host from forwarding unrelated traffic in the IP versions for which heddle has enabled forwarding.
+//! The guard table, which stops the host from forwarding unrelated traffic in the IP versions for
+//! which heddle has enabled forwarding.
 
 use config::nft_identifier;
 use netdev::netlink::nftables::{
@@ -12,13 +13,16 @@ pub(crate) fn guard_name(device: &str) -> String {
     format!("{}-guard", nft_identifier(device))
 }
 
-/// Builds the table that stops the host from forwarding unrelated traffic once heddle has enabled IP forwarding.
+/// Builds the table that stops the host from forwarding unrelated traffic once heddle has enabled
+/// IP forwarding.
 ///
-/// Container engines and VPN servers that start later find forwarding on and add no filter of their own, so their connections are accepted
-/// if they use NAT. `docker_bridges` are accepted by name, because Docker's routed networks have no NAT.
+/// Container engines and VPN servers that start later find forwarding on and add no filter of their
+/// own, so their connections are accepted if they use NAT. `docker_bridges` are accepted by name,
+/// because Docker's routed networks have no NAT.
 ///
-/// SNAT is known only after routing, so it is checked in a NAT chain, which costs nothing after a connection's first packet. Invalid
-/// packets and retransmissions skip NAT chains, so the forward chain drops those that have no SNAT.
+/// SNAT is known only after routing, so it is checked in a NAT chain, which costs nothing after a
+/// connection's first packet. Invalid packets and retransmissions skip NAT chains, so the forward
+/// chain drops those that have no SNAT.
 pub(crate) fn guard_table(
     device: &str,
     versions: &[bool],
@@ -58,7 +62,8 @@ pub(crate) fn guard_table(
         .chain(drops_without_snat)
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept_if))
         .chain(versions.iter().map(|is_v4| Rule::new([Match::IsIpv4(*is_v4)], Action::Drop)));
-    // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input device in this hook.
+    // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input
+    // device in this hook.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
     let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
         versions.iter().map(move |is_v4| drop_rule(is_v4, Match::InputKind(kind)))
@@ -67,7 +72,8 @@ pub(crate) fn guard_table(
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let chains = vec![
         chain("forward", ChainKind::Filter, Hook::Forward, FILTER_PRIO, forward.collect()),
-        // This chain has the last priority, so it sees only connections that no earlier NAT chain has source-translated.
+        // This chain has the last priority, so it sees only connections that no earlier NAT chain
+        // has source-translated.
         chain("postrouting", ChainKind::Nat, Hook::Postrouting, i32::MAX, postrouting.collect()),
     ];
     TableWithSets { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }

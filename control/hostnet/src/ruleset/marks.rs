@@ -1,5 +1,6 @@
-//! The rules for subnets that are not in the host's main routing table. External hosts may have the same addresses, so a packet's
-//! connection decides its route: replies to endpoints and requests to published ports get [`ROUTE_MARK`], and nothing else does.
+//! The rules for subnets that are not in the host's main routing table. External hosts may have the
+//! same addresses, so a packet's connection decides its route: replies to endpoints and requests to
+//! published ports get [`ROUTE_MARK`], and nothing else does.
 
 use dataplane::wire::protocol::ICMP;
 use netdev::netlink::nftables::{
@@ -9,18 +10,20 @@ use netdev::netlink::nftables::{
 use super::{DEVICE_SET, Sets, device_names, to_prefix};
 use crate::{HostSetup, NetworkDevice};
 
-/// The bit of the packet mark that selects the routes into these subnets. The default marks of Docker, Kubernetes, Calico, Cilium,
-/// Tailscale and wg-quick do not have it.
+/// The bit of the packet mark that selects the routes into these subnets. The default marks of
+/// Docker, Kubernetes, Calico, Cilium, Tailscale and wg-quick do not have it.
 pub(crate) const ROUTE_MARK: u32 = 0x1000;
-/// The bits of the conntrack mark: an endpoint in such a subnet opened the connection, or heddle DNATed it into one.
+/// The bits of the conntrack mark: an endpoint in such a subnet opened the connection, or heddle
+/// DNATed it into one.
 const FROM_ENDPOINT: u32 = 0x1000;
 const TO_ENDPOINT: u32 = 0x100;
 
-/// After conntrack and `NF_IP_PRI_MANGLE`, where other programs overwrite marks, and before DNAT, which routes a local packet again.
+/// After conntrack and `NF_IP_PRI_MANGLE`, where other programs overwrite marks, and before DNAT,
+/// which routes a local packet again.
 const MARK_PRIO: i32 = -140;
 
-/// The sets that identify endpoints' packets for the gateway of such a subnet. Ports are published there, although the host does not have
-/// that address.
+/// The sets that identify endpoints' packets for the gateway of such a subnet. Ports are published
+/// there, although the host does not have that address.
 pub(super) struct MarkedGateways {
     devices: String,
     addresses: String,
@@ -71,8 +74,9 @@ pub(super) fn mark_dnat(dnat: Rule) -> Rule {
     dnat.marking(Mark::Connection, TO_ENDPOINT).marking(Mark::Packet, ROUTE_MARK)
 }
 
-/// Delivers endpoints' packets for their gateway to the host, which does not have that address. From an internal network only ICMP is
-/// delivered, since the host's proxy for published ports leads to other networks.
+/// Delivers endpoints' packets for their gateway to the host, which does not have that address.
+/// From an internal network only ICMP is delivered, since the host's proxy for published ports
+/// leads to other networks.
 pub(super) fn gateway_dnat(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
     for device in setup.on_link() {
@@ -87,8 +91,8 @@ pub(super) fn gateway_dnat(setup: &HostSetup) -> Vec<Rule> {
     rules
 }
 
-/// Translates clients of published ports to the gateway's address: those on this host, and external ones with an address in one of these
-/// subnets, which a backend would look for on its own link.
+/// Translates clients of published ports to the gateway's address: those on this host, and external
+/// ones with an address in one of these subnets, which a backend would look for on its own link.
 pub(super) fn client_snat(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let Some(subnets) = sets.add_subnets("marked", setup, true, is_policy_routed) else {
         return Vec::new();
@@ -116,7 +120,8 @@ pub(super) fn client_snat(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     rules
 }
 
-/// Drops marked packets that would leave the host, as they do while another program's policy rule precedes heddle's.
+/// Drops marked packets that would leave the host, as they do while another program's policy rule
+/// precedes heddle's.
 pub(super) fn drop_misrouted(setup: &HostSetup, sets: &mut Sets) -> Option<Rule> {
     let subnets = sets.add_subnets("marked", setup, true, is_policy_routed)?;
     let rule = Rule::new([], Action::Drop).if_marked(Mark::Packet, ROUTE_MARK);

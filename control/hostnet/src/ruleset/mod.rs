@@ -1,5 +1,5 @@
-//! heddle's two nftables tables, as pure functions of the [`HostSetup`]. `docs/reference/egress-nat.md` explains
-//! them to administrators.
+//! heddle's two nftables tables, as pure functions of the [`HostSetup`].
+//! `docs/reference/egress-nat.md` explains them to administrators.
 
 mod guard;
 mod marks;
@@ -21,14 +21,17 @@ pub(crate) use guard::{guard_name, guard_table};
 pub(crate) use marks::ROUTE_MARK;
 use published::PublishedRules;
 
-/// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port that its swarm also publishes.
+/// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port
+/// that its swarm also publishes.
 const DNAT_PRIO: i32 = -101;
 /// `NF_IP_PRI_FILTER`.
 const FILTER_PRIO: i32 = 0;
-/// The SNAT chain runs after `NF_IP_PRI_NAT_SRC`, so an administrator's SNAT wins: the first chain to translate a connection decides.
+/// The SNAT chain runs after `NF_IP_PRI_NAT_SRC`, so an administrator's SNAT wins: the first chain
+/// to translate a connection decides.
 const SNAT_PRIO: i32 = 110;
 
-/// The name of the nftables set that holds the per-network devices through which the host reaches endpoints.
+/// The name of the nftables set that holds the per-network devices through which the host reaches
+/// endpoints.
 const DEVICE_SET: &str = "setup";
 
 const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
@@ -37,11 +40,13 @@ const LINK_LOCAL: Prefix = (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0
 
 const ESTABLISHED: Match = Match::State(state::ESTABLISHED | state::RELATED);
 
-/// The source ports of heddle's health checks. Replies to these ports at a gateway address go to heddle, not to the host.
+/// The source ports of heddle's health checks. Replies to these ports at a gateway address go to
+/// heddle, not to the host.
 const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 const FIRST_USER_PORT: u16 = 1024;
-/// The smallest range of unprivileged ports that masquerading uses; a smaller one would be exhausted too easily.
+/// The smallest range of unprivileged ports that masquerading uses; a smaller one would be
+/// exhausted too easily.
 const MIN_SNAT_RANGE_LEN: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -59,7 +64,8 @@ impl Sets {
         name
     }
 
-    /// Adds a set with the host ports of `forwards`, and returns a match on that set; `None` if there are no ports.
+    /// Adds a set with the host ports of `forwards`, and returns a match on that set; `None` if
+    /// there are no ports.
     fn add_ports<'f>(
         &mut self,
         purpose: &str,
@@ -83,7 +89,8 @@ impl Sets {
         (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
     }
 
-    /// Adds one set per IP version with the subnets that need SNAT, omitting empty sets. Returns `(is_v4, set name)` pairs.
+    /// Adds one set per IP version with the subnets that need SNAT, omitting empty sets. Returns
+    /// `(is_v4, set name)` pairs.
     fn add_snat_subnets(&mut self, setup: &HostSetup) -> Vec<(bool, String)> {
         let add_snat_set = |is_v4| {
             let has_snat = |device: &NetworkDevice| device.routing.translates(is_v4);
@@ -99,7 +106,8 @@ pub(crate) fn nat_table(setup: &HostSetup) -> TableWithSets {
         PublishedRules::of(setup, &mut sets);
     prerouting.extend(marks::gateway_dnat(setup));
     let snat_sets = sets.add_snat_subnets(setup);
-    // Accept connections from external hosts into a network early, since no later rule translates them.
+    // Accept connections from external hosts into a network early, since no later rule translates
+    // them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
     let accept_inbound = rule.unless(Match::FromLocal);
@@ -109,7 +117,8 @@ pub(crate) fn nat_table(setup: &HostSetup) -> TableWithSets {
     postrouting.splice(..0, published::identified_client_rules(setup));
     postrouting.extend(shared_link_snat(setup));
     postrouting.extend(unfiltered_snat(setup));
-    // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the host's loopback servers.
+    // Drop endpoints' packets to or from 127.0.0.0/8: with `route_localnet` they would reach the
+    // host's loopback servers.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
     let loopback = loopback.map(|condition| {
         Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
@@ -129,8 +138,9 @@ pub(crate) fn nat_table(setup: &HostSetup) -> TableWithSets {
 }
 
 impl TableWithSets {
-    /// Prepends the rules that filter traffic into the networks to this table's forward chain. They share that chain with the guard table's
-    /// rules, because each additional base chain slows a short connection by about 1 %.
+    /// Prepends the rules that filter traffic into the networks to this table's forward chain. They
+    /// share that chain with the guard table's rules, because each additional base chain slows a
+    /// short connection by about 1 %.
     pub(crate) fn add_network_filter(&mut self, setup: &HostSetup) {
         let mut sets = Sets(std::mem::take(&mut self.sets));
         if !sets.0.iter().any(|(name, _)| name == DEVICE_SET) {
@@ -148,13 +158,15 @@ impl TableWithSets {
     }
 }
 
-/// The forward chain's rules: only replies and DNATed connections may enter a network, unless its gateway mode allows more. Everything that
-/// they accept would also pass the guard table, which restricts forwarding.
+/// The forward chain's rules: only replies and DNATed connections may enter a network, unless its
+/// gateway mode allows more. Everything that they accept would also pass the guard table, which
+/// restricts forwarding.
 fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let accept = || Rule::new([], Action::Accept);
     let drop = || Rule::new([], Action::Drop);
-    // Accept hairpin traffic, whose input and output device are the same: routes via an endpoint, and bridged frames with `br_netfilter`.
+    // Accept hairpin traffic, whose input and output device are the same: routes via an endpoint,
+    // and bridged frames with `br_netfilter`.
     let hairpin_set = device_names(setup, |device| device.is_bridge || !device.is_isolated);
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
     let internal_set =
@@ -171,7 +183,8 @@ fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     // Accept DNATed connections in a rule of their own. As an exception in the drop rules,
     // `ct status` would keep those rules from matching invalid or untracked packets.
     rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
-    // Drop invalid packets: NAT does not apply to them, so they would leave with a private source address.
+    // Drop invalid packets: NAT does not apply to them, so they would leave with a private source
+    // address.
     let invalid_state = || Match::State(state::INVALID);
     rules.push(Rule::new([input(), invalid_state()], Action::Drop));
     let drop_invalid = |(is_v4, set): &(bool, String)| {
@@ -206,7 +219,8 @@ fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     rules
 }
 
-/// Accepts connections to a published port's targets at their own addresses: in a routed network, and with direct routing.
+/// Accepts connections to a published port's targets at their own addresses: in a routed network,
+/// and with direct routing.
 fn direct_access_rules(setup: &HostSetup, forward: &Forward) -> Vec<Rule> {
     let publication = &forward.publication;
     let port_span = publication.ports.end() - publication.ports.start();
@@ -243,8 +257,8 @@ fn shared_link_snat(setup: &HostSetup) -> Vec<Rule> {
             let conditions = [output(), Match::IsIpv4(is_v4)].into_iter().chain(client);
             Rule::new(conditions, Action::Snat(transit.client))
         };
-        // SNAT local clients of published ports (endpoints, the proxy, programs that connect to 127.0.0.1). Otherwise a backend would reply
-        // directly to a client in its own subnet.
+        // SNAT local clients of published ports (endpoints, the proxy, programs that connect to
+        // 127.0.0.1). Otherwise a backend would reply directly to a client in its own subnet.
         let bridged_subnets =
             setup.bridged.iter().filter(|subnet| subnet.prefix.addr().is_ipv4() == is_v4);
         let client_matches = [input(), Match::Source(to_prefix(host.into()))].into_iter();
@@ -269,7 +283,8 @@ fn shared_link_snat(setup: &HostSetup) -> Vec<Rule> {
     rules
 }
 
-/// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with SNAT.
+/// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with
+/// SNAT.
 fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
@@ -308,7 +323,8 @@ fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     rules.into_iter().map(|rule| rule.unless_in(Key::Output, DEVICE_SET).unless(output())).collect()
 }
 
-/// An unfiltered network with NAT masquerades to other networks too, as CNI's `ipMasq` does. They may have no route back.
+/// An unfiltered network with NAT masquerades to other networks too, as CNI's `ipMasq` does. They
+/// may have no route back.
 fn unfiltered_snat(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (device, is_v4) in setup.on_link().flat_map(|device| [(device, true), (device, false)]) {
@@ -330,8 +346,9 @@ fn device_names(setup: &HostSetup, filter: impl Fn(&NetworkDevice) -> bool) -> V
     setup.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }
 
-/// The port ranges that masquerading may use: the gaps between the `bypassed` ports, which XDP redirects. Empty if there are no
-/// such ports. NAT takes one range and no exceptions, so a connection is masqueraded within the range of its source port.
+/// The port ranges that masquerading may use: the gaps between the `bypassed` ports, which XDP
+/// redirects. Empty if there are no such ports. NAT takes one range and no exceptions, so a
+/// connection is masqueraded within the range of its source port.
 fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
     bypassed.sort_by_key(|ports| *ports.start());
     let mut gap_start = bypassed.first().map(|_| 1_u16);
@@ -342,7 +359,8 @@ fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusiv
             gap_start.zip(ports.end().checked_add(1)).map(|(cursor, after)| cursor.max(after));
     }
     gaps.extend(gap_start.map(|first| first..=u16::MAX));
-    // Split each gap at port 1024, so that SNAT never maps an unprivileged source port to a privileged one.
+    // Split each gap at port 1024, so that SNAT never maps an unprivileged source port to a
+    // privileged one.
     let split_gap = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
         let system_ports = first..=last.min(FIRST_USER_PORT - 1);
@@ -355,7 +373,8 @@ fn snat_port_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusiv
     gaps.into_iter().flat_map(split_gap).flatten().collect()
 }
 
-/// Returns two functions that build matches on the shared link: one for the input device, one for the output device.
+/// Returns two functions that build matches on the shared link: one for the input device, one for
+/// the output device.
 fn shared_link_matches(setup: &HostSetup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }

@@ -1,4 +1,5 @@
-//! The nftables rules for published ports: DNAT, and the exceptions for clients that the userland proxy serves instead.
+//! The nftables rules for published ports: DNAT, and the exceptions for clients that the userland
+//! proxy serves instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +14,8 @@ use super::{
 };
 use crate::{Forward, HostSetup};
 
-/// A published port range longer than this gets its own DNAT rule instead of one map element per port, if DNAT keeps its port numbers.
+/// A published port range longer than this gets its own DNAT rule instead of one map element per
+/// port, if DNAT keeps its port numbers.
 const MAX_MAPPED_RANGE: usize = 128;
 
 #[derive(Default)]
@@ -38,7 +40,8 @@ struct GroupKey {
     /// The host address; `None` for all addresses of the IP version.
     address: Option<IpAddr>,
     is_v4: bool,
-    /// The DNAT address of the whole group, if DNAT keeps the port numbers. With `None`, each port's target is in an nftables map.
+    /// The DNAT address of the whole group, if DNAT keeps the port numbers. With `None`, each
+    /// port's target is in an nftables map.
     dnat_ip: Option<IpAddr>,
     /// Whether only marked packets are routed to the targets.
     needs_mark: bool,
@@ -61,8 +64,9 @@ impl PublishedRules {
         }
         let exemptions: Vec<_> = exemption_rules(setup).collect();
         let bridge_rules = hairpin_rules(setup, sets);
-        // Skip DNAT for loopback destinations and link-local sources, which cannot be forwarded. The kernel's own check against external
-        // packets for 127.0.0.1 runs only after DNAT, so it would not catch them.
+        // Skip DNAT for loopback destinations and link-local sources, which cannot be forwarded.
+        // The kernel's own check against external packets for 127.0.0.1 runs only after DNAT, so it
+        // would not catch them.
         let skip_dnat = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
@@ -129,10 +133,12 @@ impl PublishedRules {
         if clients != Clients::All {
             return;
         }
-        // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes it. Drop
-        // the flow's packets meanwhile, since a reply from the userland proxy would recreate the entry.
+        // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes
+        // it. Drop the flow's packets meanwhile, since a reply from the userland proxy would
+        // recreate the entry.
         self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
-        // Masquerade clients on this host to the gateway address. Connections that another program has DNATed keep their source.
+        // Masquerade clients on this host to the gateway address. Connections that another program
+        // has DNATed keep their source.
         let masquerade = |client: Option<Match>| {
             let conditions =
                 [Match::Status(status::DNAT), Match::IsIpv4(is_v4), Match::Protocol(protocol)];
@@ -150,8 +156,9 @@ impl PublishedRules {
     }
 }
 
-/// Lets a network's endpoints keep their addresses at its published ports, where access rules need them. The pipeline returns the replies
-/// to the kernel. No other client may then arrive with an address of the network.
+/// Lets a network's endpoints keep their addresses at its published ports, where access rules need
+/// them. The pipeline returns the replies to the kernel. No other client may then arrive with an
+/// address of the network.
 pub(super) fn identified_client_rules(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
     for device in setup.on_link().filter(|device| device.identifies_clients && !device.is_bridge) {
@@ -232,8 +239,9 @@ fn internal_client_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     rules
 }
 
-/// Skips DNAT for clients and targets on the same Linux bridge, which the proxy serves. With `br_netfilter`, the bridge
-/// would have to send the translated frame to the port that it came from.
+/// Skips DNAT for clients and targets on the same Linux bridge, which the proxy serves. With
+/// `br_netfilter`, the bridge would have to send the translated frame to the port that it came
+/// from.
 fn hairpin_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     let mut rules = Vec::new();
     for bridge in setup.on_link().filter(|device| device.is_bridge) {
@@ -295,7 +303,8 @@ fn redirect_rules(setup: &HostSetup) -> Vec<Rule> {
     rules
 }
 
-/// A match on the destination `address`, or on the IP version alone if the address is absent or unspecified.
+/// A match on the destination `address`, or on the IP version alone if the address is absent or
+/// unspecified.
 fn match_daddr(address: Option<IpAddr>, is_v4: bool) -> Match {
     let address = address.filter(|address| !address.is_unspecified());
     address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(to_prefix(address.into())))

@@ -1,4 +1,5 @@
-//! The inbound and outbound SAs with one peer, grouped by the key exchange (epoch) that created them, with installation and expiry.
+//! The inbound and outbound SAs with one peer, grouped by the key exchange (epoch) that created
+//! them, with installation and expiry.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub(super) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const GRACE_PERIOD_DIVISOR: u32 = 8;
 const MAX_INBOUND_EPOCHS: usize = 16;
 
-/// The SAs with one peer. This has no secrets, and is passed on in a hot restart. Its methods return commands for the data plane.
+/// The SAs with one peer. This has no secrets, and is passed on in a hot restart. Its methods
+/// return commands for the data plane.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct SaEpochs {
     /// The inbound SAs of each key exchange, oldest first.
@@ -69,7 +71,8 @@ impl SaEpochs {
         sas.into_iter().map(Command::InstallInbound).collect()
     }
 
-    /// Creates an outbound SA for each local worker. It consumes the secret, so that no key is derived twice.
+    /// Creates an outbound SA for each local worker. It consumes the secret, so that no key is
+    /// derived twice.
     pub(super) fn install_outbound(
         &mut self,
         spis: Vec<Spi>,
@@ -106,8 +109,8 @@ impl SaEpochs {
         self.inbound.len() >= MAX_INBOUND_EPOCHS
     }
 
-    /// Starts the grace period of old inbound SAs. Those negotiated on `conn` are kept, and so are those of the key exchange that created
-    /// `sending`, the SPI that the peer reports using.
+    /// Starts the grace period of old inbound SAs. Those negotiated on `conn` are kept, and so are
+    /// those of the key exchange that created `sending`, the SPI that the peer reports using.
     pub(super) fn retire_old(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {
             let is_in_use = sending.is_some_and(|spi| epoch.spis.contains(&spi));
@@ -117,7 +120,8 @@ impl SaEpochs {
         }
     }
 
-    /// Removes the inbound SAs of an exchange that was aborted before their SPIs were sent to the peer.
+    /// Removes the inbound SAs of an exchange that was aborted before their SPIs were sent to the
+    /// peer.
     pub(super) fn discard_inbound(&mut self, conn: ConnectionId, cx: &mut Context) -> Vec<Command> {
         let epochs = self.inbound.iter_mut().filter(|epoch| epoch.conn == conn);
         epochs.for_each(|epoch| epoch.expires_at = cx.now);

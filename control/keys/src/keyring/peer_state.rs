@@ -12,18 +12,20 @@ use crate::message::{Message, SaParameters};
 use crate::secret::{Role, Secret};
 use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 
-/// The retry delay after the first failed key exchange. It doubles with each further failure, up to [`MAX_BACKOFF`].
+/// The retry delay after the first failed key exchange. It doubles with each further failure, up to
+/// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// The minimum age at which a packet or byte limit triggers the rekeying of an SA, because only a few generations of old SAs can
-/// be kept.
+/// The minimum age at which a packet or byte limit triggers the rekeying of an SA, because only a
+/// few generations of old SAs can be kept.
 const MIN_REKEY_INTERVAL: Duration = Duration::from_secs(4);
-/// If this many packets were sent and none received within [`UDP_FALLBACK_DELAY`], plain ESP is assumed to be blocked.
+/// If this many packets were sent and none received within [`UDP_FALLBACK_DELAY`], plain ESP is
+/// assumed to be blocked.
 const UDP_FALLBACK_PACKETS: u64 = 16;
 const UDP_FALLBACK_DELAY: Duration = Duration::from_secs(2);
-/// The number of consecutive key exchange failures that are not logged. A few are normal when hosts start at different times or connect to
-/// each other simultaneously.
+/// The number of consecutive key exchange failures that are not logged. A few are normal when hosts
+/// start at different times or connect to each other simultaneously.
 const MAX_UNLOGGED_FAILURES: u32 = 3;
 
 #[derive(Debug)]
@@ -44,7 +46,8 @@ pub(super) struct PeerState {
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
-    /// The number of consecutive failures of the same kind, either refusals by the peer or other errors. Each such series is logged once.
+    /// The number of consecutive failures of the same kind, either refusals by the peer or other
+    /// errors. Each such series is logged once.
     similar_in_a_row: u32,
     last_error: Option<KeyExchangeError>,
     is_expiry_logged: bool,
@@ -132,15 +135,16 @@ impl PeerState {
         self.close_exchange(cx);
     }
 
-    /// Moves the next key exchange earlier if the rekeying policy requires that, or to `start` if the SA parameters have changed. It is
-    /// never moved before `start`.
+    /// Moves the next key exchange earlier if the rekeying policy requires that, or to `start` if
+    /// the SA parameters have changed. It is never moved before `start`.
     pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
         let deadline = installed_at.map_or(start, |time| start.max(time + cx.policy.time));
         self.rekey_at = self.rekey_at.min(deadline);
     }
 
-    /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
+    /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted
+    /// network.
     pub(super) fn remove_all_sas(&mut self, cx: &mut Context) {
         self.close_exchange(cx);
         let removals = self.epochs.expire(Duration::MAX, cx);
@@ -148,7 +152,8 @@ impl PeerState {
     }
 
     pub(super) fn handle_event(&mut self, conn: ConnectionId, event: Event, cx: &mut Context) {
-        // Events of an expired exchange are ignored: after a system suspend, buffered messages may be days old.
+        // Events of an expired exchange are ignored: after a system suspend, buffered messages may
+        // be days old.
         let is_active =
             |exchange: &mut Exchange| exchange.conn == conn && cx.now < exchange.expires_at;
         if let Event::Accepted(_, secret) = event {
@@ -163,7 +168,8 @@ impl PeerState {
         }
     }
 
-    /// Handles an event of a running key exchange, which then either moves to its next phase or ends.
+    /// Handles an event of a running key exchange, which then either moves to its next phase or
+    /// ends.
     fn advance_exchange(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
         use KeyExchangeError::Confused;
@@ -248,7 +254,8 @@ impl PeerState {
         let outbound = self.epochs.outbound.as_ref().filter(|sas| sas.spis.contains(&usage.spi));
         let Some(&OutboundEpoch { installed_at, in_udp, .. }) = outbound else { return };
         let policy = cx.policy;
-        // Some networks drop plain ESP silently, so a lack of replies triggers the fallback to ESP in UDP.
+        // Some networks drop plain ESP silently, so a lack of replies triggers the fallback to ESP
+        // in UDP.
         let has_no_replies = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
         let may_fall_back = policy.udp_encap.is_none() && !self.needs_udp && !in_udp;
         if has_no_replies && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
@@ -285,7 +292,8 @@ impl PeerState {
     pub(super) fn handle_timeout(&mut self, cx: &mut Context) {
         let removals = self.epochs.expire(cx.now, cx);
         self.queue_commands(removals, None, cx);
-        // This check needs no timer of its own, because failed rekeying attempts are retried often enough.
+        // This check needs no timer of its own, because failed rekeying attempts are retried often
+        // enough.
         if self.epochs.installed_at().is_some_and(|time| time + cx.policy.time * 3 / 2 <= cx.now) {
             self.warn_of_expiry(cx);
         }
@@ -337,8 +345,9 @@ impl PeerState {
         }
     }
 
-    /// Whether the local key exchange wins against one that the peer has started at the same time. It wins only if it has the lower
-    /// fingerprint and is already connected, because only then does the peer see both and decide alike.
+    /// Whether the local key exchange wins against one that the peer has started at the same time.
+    /// It wins only if it has the lower fingerprint and is already connected, because only then
+    /// does the peer see both and decide alike.
     fn wins_collision(&self, cx: &Context) -> bool {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
         let is_connected =

@@ -26,7 +26,8 @@ struct Fixture {
     now: Duration,
 }
 
-/// A test peer whose fingerprint repeats this byte. If both hosts start an exchange at once, the lower fingerprint wins.
+/// A test peer whose fingerprint repeats this byte. If both hosts start an exchange at once, the
+/// lower fingerprint wins.
 fn peer(fingerprint: u8) -> Peer {
     let address = [192, 0, 2, fingerprint].into();
     Peer { id: PEER, address, fingerprint: Fingerprint([fingerprint; 32]) }
@@ -55,7 +56,8 @@ fn installed_msg(first_spi: u32, sending: Option<u32>) -> Message {
 }
 
 impl Fixture {
-    /// Creates a host with two workers, the fingerprint `[5; 32]`, and SPIs that count up from 1,000.
+    /// Creates a host with two workers, the fingerprint `[5; 32]`, and SPIs that count up from
+    /// 1,000.
     fn new(peers: &[Peer]) -> Self {
         Self::with(1000.., &spec(peers))
     }
@@ -109,7 +111,8 @@ impl Fixture {
         self.handle(conn, Event::Received(message))
     }
 
-    /// Advances to the next outgoing connection and completes its handshake, after which the host has sent `Propose`.
+    /// Advances to the next outgoing connection and completes its handshake, after which the host
+    /// has sent `Propose`.
     fn propose(&mut self) -> ConnectionId {
         let conn = self.next_connection();
         self.handle(conn, Event::Connected(secret(1)));

@@ -1,6 +1,8 @@
-//! Limits the key exchanges that run at once. On overloaded hosts they would otherwise all time out together, and start again.
+//! Limits the key exchanges that run at once. On overloaded hosts they would otherwise all time out
+//! together, and start again.
 //!
-//! The limit works like a congestion window: it grows with each quick exchange while others wait, and is halved by a slow one.
+//! The limit works like a congestion window: it grows with each quick exchange while others wait,
+//! and is halved by a slow one.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -12,7 +14,8 @@ pub(super) const INITIAL_SIZE: usize = 16;
 const MAX_SIZE: usize = 256;
 /// An exchange that takes longer shows overload, well before its timeout.
 const SLOW_EXCHANGE: Duration = Duration::from_secs(2);
-/// An exchange without a connection counts only for this long, so that unreachable peers do not hold up the others.
+/// An exchange without a connection counts only for this long, so that unreachable peers do not
+/// hold up the others.
 const CONNECT_TIME: Duration = Duration::from_millis(30);
 /// The same under overload, where handshakes with reachable peers are slow too.
 const OVERLOADED_CONNECT_TIME: Duration = Duration::from_secs(1);
@@ -64,7 +67,8 @@ impl Window {
         }
     }
 
-    /// When the first waiting peer's exchange may start; `None` if none waits, or if another exchange must end first.
+    /// When the first waiting peer's exchange may start; `None` if none waits, or if another
+    /// exchange must end first.
     pub(super) fn next_start(&self) -> Option<Duration> {
         self.waiting.front()?;
         let Some(excess) = self.running.len().checked_sub(self.size) else {

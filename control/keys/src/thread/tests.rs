@@ -1,4 +1,5 @@
-//! Tests with two real key exchange threads on loopback addresses. The tests simulate the hosts' data planes.
+//! Tests with two real key exchange threads on loopback addresses. The tests simulate the hosts'
+//! data planes.
 
 use std::io::ErrorKind;
 
@@ -26,7 +27,8 @@ struct TestHost {
 struct HostPair {
     hosts: [TestHost; 2],
     used_keys: HashSet<Key>,
-    /// Suspends the check that no SA in use is removed: during teardown, either host may remove its SAs first.
+    /// Suspends the check that no SA in use is removed: during teardown, either host may remove its
+    /// SAs first.
     is_tearing_down: bool,
 }
 
@@ -55,7 +57,8 @@ impl TestHost {
         self.thread.follow(KeyingSpec { address, hosts, peers, policy, ..KeyingSpec::default() });
     }
 
-    /// The status of the only peer. [`Thread::status`] would return none if the thread is not scheduled for a second.
+    /// The status of the only peer. [`Thread::status`] would return none if the thread is not
+    /// scheduled for a second.
     fn peer_status(&self) -> Status {
         self.thread.query(Request::Status).recv_timeout(TEST_TIMEOUT).unwrap().remove(0)
     }
@@ -125,8 +128,9 @@ impl HostPair {
         batch.published();
     }
 
-    /// A host reports that an outbound SA has expired without waiting for the data plane, so the removal may still be in its queue.
-    /// A replacement must not be: the host reports that only after it has been applied.
+    /// A host reports that an outbound SA has expired without waiting for the data plane, so the
+    /// removal may still be in its queue. A replacement must not be: the host reports that only
+    /// after it has been applied.
     fn assert_not_sending_with(&mut self, host: usize, key: &Key) {
         let is_replacement = |command: &Command| matches!(command, Command::InstallOutbound(_));
         while self.hosts[host].sas.outbound.values().any(|sa| sa.1 == *key) {
@@ -140,7 +144,8 @@ impl HostPair {
         SaTable::are_matching(self.hosts.each_ref().map(|host| &host.sas))
     }
 
-    /// Changes the second host's cipher, which triggers immediate rekeying, and waits for the new SAs.
+    /// Changes the second host's cipher, which triggers immediate rekeying, and waits for the new
+    /// SAs.
     async fn rekey(&mut self) {
         let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
         self.hosts[1].configure(self.hosts[0].peer(), policy);
@@ -276,7 +281,8 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
         let stream = connect_from(Some(loopback(5, 99)), to).await.expect("the port is open");
         assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
     }
-    // Of the connections from a peer's address, only a few stay open, and only until the handshake timeout.
+    // Of the connections from a peer's address, only a few stay open, and only until the handshake
+    // timeout.
     let started = Instant::now();
     let (peer_address, mut streams) = (Some(pair.hosts[1].address), Vec::new());
     for _ in 0..67 {

@@ -67,7 +67,8 @@ impl EffectivePolicy {
         !self.is_audit() && (self.filters_dns() || self.domains().next().is_some())
     }
 
-    /// The rule that decides whether a name is forwarded: the first that allows something to it, or denies everything.
+    /// The rule that decides whether a name is forwarded: the first that allows something to it, or
+    /// denies everything.
     pub fn rule_for_name(&self, name: &str) -> Option<&AccessRule> {
         let denies_all = |rule: &AccessRule| {
             rule.protocol.is_none() && matches!(rule.to, Some(Subject::Domain(_, None)))

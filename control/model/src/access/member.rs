@@ -1,4 +1,5 @@
-//! Local and remote endpoints as the subjects of rules. A question about one has the answer `None` while that is not known yet.
+//! Local and remote endpoints as the subjects of rules. A question about one has the answer `None`
+//! while that is not known yet.
 
 use std::net::IpAddr;
 
@@ -107,7 +108,8 @@ impl<'m> Member<'m> {
         }
     }
 
-    /// The name by which its user knows it, if its own is generated. That of a swarm's task is given without the task's ID.
+    /// The name by which its user knows it, if its own is generated. That of a swarm's task is
+    /// given without the task's ID.
     pub fn display_name(&self) -> Option<String> {
         const TASK_ID_LEN: usize = 25;
         let Some(ContainerNames { name, service, .. }) = self.names else {
@@ -141,7 +143,8 @@ impl<'m> Member<'m> {
         addresses.iter().map(ipnet::IpNet::addr).chain([ipv6::link_local(mac).into()])
     }
 
-    /// Whether it is selected by a rule of an endpoint whose [project](Self::project) is `own_project`.
+    /// Whether it is selected by a rule of an endpoint whose [project](Self::project) is
+    /// `own_project`.
     pub fn matches(&self, selection: &Selection, own_project: Option<&str>) -> Option<bool> {
         let project = self.project()?;
         match selection {

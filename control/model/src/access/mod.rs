@@ -35,7 +35,8 @@ pub(crate) struct AccessIndex {
 #[non_exhaustive]
 pub struct RemoteIdentity {
     names: Option<ContainerNames>,
-    /// Whether it has each selector that a rule asks for. Other labels stay on its host, since they may hold secrets.
+    /// Whether it has each selector that a rule asks for. Other labels stay on its host, since they
+    /// may hold secrets.
     labels: BTreeMap<String, bool>,
     identifies_clients: bool,
     has_other_networks: bool,
@@ -68,7 +69,8 @@ impl AccessIndex {
         }
     }
 
-    /// Gives an endpoint the policy of its field `acl`, for callers that have only a [`config::Port`].
+    /// Gives an endpoint the policy of its field `acl`, for callers that have only a
+    /// [`config::Port`].
     pub(crate) fn set_from_port(&mut self, port: &config::Port) {
         let mut access = Access::default();
         access.policy = port.acl.as_deref().map(|acl| Arc::new(Policy::from_acl(acl)));
@@ -125,7 +127,8 @@ impl Model {
             .chain(by_network)
     }
 
-    /// Whether a backend of a published port in the network has rules that identify its clients by their addresses.
+    /// Whether a backend of a published port in the network has rules that identify its clients by
+    /// their addresses.
     pub fn identifies_clients(&self, segment: SegmentId) -> bool {
         if self.access_index.remotes.is_empty() && self.extended_endpoints().next().is_none() {
             return false;
@@ -155,7 +158,8 @@ impl Model {
         selectors
     }
 
-    /// Describes a local endpoint to other hosts, whose rules have these selectors. `None` if its record says all that is known.
+    /// Describes a local endpoint to other hosts, whose rules have these selectors. `None` if its
+    /// record says all that is known.
     pub fn identity_for_peers<'s>(
         &self,
         endpoint: &Endpoint,

@@ -1,5 +1,5 @@
-//! Warnings about obsolete keys and unresolved references. An unresolved reference is not an error, because the object may be created
-//! later.
+//! Warnings about obsolete keys and unresolved references. An unresolved reference is not an error,
+//! because the object may be created later.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ pub fn obsolete_warnings(model: &Model) -> Vec<String> {
     warnings.map(str::to_owned).collect()
 }
 
-/// The name of each network with an ACL and a named bridge, and a warning that the kernel forwards between the bridge's devices.
+/// The name of each network with an ACL and a named bridge, and a warning that the kernel forwards
+/// between the bridge's devices.
 pub fn bridge_acl_warnings(model: &Model) -> impl Iterator<Item = (&str, String)> {
     let with_acl = model.networks.values().filter(|network| network.spec.acl.is_some());
     with_acl.filter_map(|network| {
@@ -35,7 +36,8 @@ let bridge = network.spec.bridge()?;
     })
 }
 
-/// One warning for each unresolved reference in an access rule, a mirror, a service or a network's `peers`.
+/// One warning for each unresolved reference in an access rule, a mirror, a service or a network's
+/// `peers`.
 pub fn unresolved_references(model: &Model) -> Vec<String> {
     let mut warnings = Vec::new();
     for (network, keys) in model.routings.iter() {
@@ -95,7 +97,8 @@ pub fn rule_warnings(
     policy_warnings(model, (segment, owner), &Policy::from_acl(acl))
 }
 
-/// One warning for each name of a heddle object that a policy has and the model lacks. Containers cause none: they start in any order.
+/// One warning for each name of a heddle object that a policy has and the model lacks. Containers
+/// cause none: they start in any order.
 pub fn policy_warnings(
     model: &Model,
     (segment, owner): (SegmentId, &str),
@@ -119,7 +122,8 @@ pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> V
     rule.names().filter(|name| !is_known(model, segment, name)).collect()
 }
 
-/// The subjects of a rule of `policy` that name nothing. `owner` is the endpoint that has the policy, unless its network has.
+/// The subjects of a rule of `policy` that name nothing. `owner` is the endpoint that has the
+/// policy, unless its network has.
 pub fn unknown_subjects(
     model: &Model,
     segment: SegmentId,

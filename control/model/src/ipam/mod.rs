@@ -41,7 +41,8 @@ impl Lease {
     }
 }
 
-/// A change of a lease, which must be stored before it takes effect. A later record for the same address replaces an earlier one.
+/// A change of a lease, which must be stored before it takes effect. A later record for the same
+/// address replaces an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The network's name.
@@ -90,7 +91,8 @@ pub struct Ipam {
     networks: BTreeMap<String, Arc<Network>>,
     /// This host's address blocks in networks whose addresses the cluster manages.
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
-    /// Locally allocated addresses that turned out to belong to another host. They stay listed until their local owners are readdressed.
+    /// Locally allocated addresses that turned out to belong to another host. They stay listed
+    /// until their local owners are readdressed.
     conflicting_ips: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
@@ -119,7 +121,8 @@ impl Ipam {
         Self { quarantine, networks, address_blocks, conflicting_ips }
     }
 
-    /// Restores the leases from stored records. No quarantine ends later than `now + quarantine`, in case the clock was set back.
+    /// Restores the leases from stored records. No quarantine ends later than `now + quarantine`,
+    /// in case the clock was set back.
     pub fn restore(
         quarantine: Duration,
         records: impl IntoIterator<Item = Record>,
@@ -161,12 +164,14 @@ impl Ipam {
         Arc::make_mut(&mut self.conflicting_ips).insert((network.to_owned(), address));
     }
 
-    /// Clears the conflicts that [`Ipam::yield_address`] recorded. Call it once their owners have new addresses.
+    /// Clears the conflicts that [`Ipam::yield_address`] recorded. Call it once their owners have
+    /// new addresses.
     pub fn forget_yielded(&mut self) {
         self.conflicting_ips = Arc::default();
     }
 
-    /// Whether a locally allocated address has turned out to belong to another host: see [`Ipam::yield_address`].
+    /// Whether a locally allocated address has turned out to belong to another host: see
+    /// [`Ipam::yield_address`].
     pub fn is_yielded(&self, network: &str, address: IpAddr) -> bool {
         !self.conflicting_ips.is_empty()
             && self.conflicting_ips.contains(&(network.to_owned(), address))
@@ -196,7 +201,8 @@ impl Ipam {
         })
     }
 
-    /// Sets the addresses that endpoints on other hosts use, so that they are not allocated on this host. Existing leases are unaffected.
+    /// Sets the addresses that endpoints on other hosts use, so that they are not allocated on this
+    /// host. Existing leases are unaffected.
     pub fn set_remote_addresses(
         &mut self,
         network: &str,
@@ -296,8 +302,8 @@ impl Ipam {
         self.allocate_from(network, |pool| pool.subnet.prefix == subnet, owner, now)
     }
 
-    /// Leases the highest free address of one subnet to `owner`. Docker and CNI's IPAM plugins know no lease, and allocate from the
-    /// lowest address upwards.
+    /// Leases the highest free address of one subnet to `owner`. Docker and CNI's IPAM plugins know
+    /// no lease, and allocate from the lowest address upwards.
     pub(crate) fn allocate_last_in(
         &mut self,
         network: &str,
@@ -415,8 +421,8 @@ impl Network {
         self.remote_ips.contains_key(&address)
     }
 
-    /// Rebuilds the pools from the network's subnets. An unchanged subnet keeps its next-fit cursor; a new one starts after its highest
-    /// lease.
+    /// Rebuilds the pools from the network's subnets. An unchanged subnet keeps its next-fit
+    /// cursor; a new one starts after its highest lease.
     fn rebuild_pools(&mut self, network: &config::Network) {
         let rebuild_pool = |subnet| {
             let mut pool = Pool::new(subnet, network, &self.leases);

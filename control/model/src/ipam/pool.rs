@@ -64,8 +64,8 @@ impl Pool {
         !is_unavailable && !remote_ips.contains_key(&address) && self.is_for_endpoints(address)
     }
 
-    /// The number of free addresses in the allocation range. An address that both a local and a remote endpoint use counts as used twice,
-    /// until that conflict is resolved.
+    /// The number of free addresses in the allocation range. An address that both a local and a
+    /// remote endpoint use counts as used twice, until that conflict is resolved.
     pub(super) fn free_count(&self, InUse { leases, remote_ips }: InUse<'_>) -> u128 {
         let Subnet { prefix, range, .. } = self.subnet;
         let first = range.network();
@@ -81,8 +81,8 @@ impl Pool {
         range_size.saturating_sub((unusable_count + lease_count + remote_count) as u128)
     }
 
-    /// The last free address. Below the top block, blocks whose lowest address is in use are searched last: otherwise the time to allocate
-    /// thousands of addresses would be quadratic.
+    /// The last free address. Below the top block, blocks whose lowest address is in use are
+    /// searched last: otherwise the time to allocate thousands of addresses would be quadratic.
     pub(super) fn last_free(&self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
         const BLOCK_LEN: u8 = 128;
         let first = to_number(self.subnet.range.network());

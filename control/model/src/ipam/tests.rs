@@ -164,7 +164,8 @@ fn records(ipam: &Ipam) -> Vec<Record> {
     ipam.leases().map(to_record).collect()
 }
 
-/// A random operation, applied to both the allocator and the reference model. Owners and host numbers are small, so that they collide.
+/// A random operation, applied to both the allocator and the reference model. Owners and host
+/// numbers are small, so that they collide.
 #[derive(Debug, Clone)]
 enum Operation {
     Allocate(u8),

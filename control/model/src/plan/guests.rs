@@ -1,4 +1,5 @@
-//! Planning for guests: the addresses that heddle does not lease to them, and their objects in the model.
+//! Planning for guests: the addresses that heddle does not lease to them, and their objects in the
+//! model.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

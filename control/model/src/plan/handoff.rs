@@ -57,7 +57,8 @@ mod tests {
         [[network]]\nname = \"ten\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
         [[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\ntrunk = [10, 20]\nnative = 1\n";
 
-    /// Plans and applies the configuration `objects`, with an in-memory endpoint for each name in `ports`.
+    /// Plans and applies the configuration `objects`, with an in-memory endpoint for each name in
+    /// `ports`.
     fn apply_config(inventory: &Inventory, objects: &str, ports: &[&str]) -> Inventory {
         let ports: String = ports.iter().map(|name| port("web", name, "")).collect();
         let mut plan = plan(inventory, &format!("{objects}{ports}"));

@@ -1,4 +1,5 @@
-//! The inventory (the current model and its allocators), and the plan that transforms it into the next one.
+//! The inventory (the current model and its allocators), and the plan that transforms it into the
+//! next one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,8 +25,8 @@ pub struct Inventory {
     pub(crate) published_ports: AllocatedPorts,
     /// The number of remotes per peer and segment, without zero entries.
     pub(crate) remote_counts: Map<(PortId, SegmentId), usize>,
-    /// Whether any endpoint has a fallback MAC address because its default one is in use. If so, removals need a full
-    /// plan, which can reassign MAC addresses.
+    /// Whether any endpoint has a fallback MAC address because its default one is in use. If so,
+    /// removals need a full plan, which can reassign MAC addresses.
     pub(crate) has_fallback_mac: bool,
     /// The state of the underlay's device that this inventory was planned for.
     pub(crate) link: Link,
@@ -93,7 +94,8 @@ impl Inventory {
         &self.model
     }
 
-    /// The state of the underlay's device that this inventory was planned for; the default if there is no underlay.
+    /// The state of the underlay's device that this inventory was planned for; the default if there
+    /// is no underlay.
     pub fn link(&self) -> &Link {
         &self.link
     }
@@ -114,7 +116,8 @@ impl Inventory {
         self.ipam.set_local_blocks(blocks);
     }
 
-    /// Marks a locally allocated address as belonging to another host. The next full plan gives its local owner another address.
+    /// Marks a locally allocated address as belonging to another host. The next full plan gives its
+    /// local owner another address.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
         self.ipam.yield_address(network, address);
     }

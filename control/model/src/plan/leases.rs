@@ -11,7 +11,8 @@ use super::service;
 use crate::{Desired, Inventory, PlanError, ipam};
 
 impl Planner<'_> {
-    /// Releases unused leases, claims all explicit addresses, and only then allocates automatic ones.
+    /// Releases unused leases, claims all explicit addresses, and only then allocates automatic
+    /// ones.
     pub(super) fn plan_leases(&mut self, desired: &Desired) {
         self.release_unused_leases(desired);
         for (_, port) in &desired.ports {
@@ -118,7 +119,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Removes and returns the addresses leased for a port: IPv4 before IPv6, each in the configured order.
+    /// Removes and returns the addresses leased for a port: IPv4 before IPv6, each in the
+    /// configured order.
     pub(super) fn take_leased_ips(&mut self, port: &config::Port) -> Vec<IpNet> {
         let mut addresses = self.leased_ips.remove(&port.name).unwrap_or_default();
         let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
@@ -144,8 +146,8 @@ impl Planner<'_> {
     }
 }
 
-/// Whether a port keeps a leased address. It keeps its explicit addresses, and the first still valid automatic address of each IP version,
-/// which is also added to `kept_addresses`.
+/// Whether a port keeps a leased address. It keeps its explicit addresses, and the first still
+/// valid automatic address of each IP version, which is also added to `kept_addresses`.
 fn keeps_address(
     port: &config::Port,
     network: &config::Network,

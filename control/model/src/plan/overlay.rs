@@ -18,7 +18,8 @@ use crate::{AddressIndex, Change, Desired, Network, Origin, Plan, PlanError};
 const FIRST_VNI: u32 = 4096;
 
 impl Inventory {
-    /// Whether a plan removes or reconfigures a network or a peer that has remotes, so that those must be validated and planned again.
+    /// Whether a plan removes or reconfigures a network or a peer that has remotes, so that those
+    /// must be validated and planned again.
     pub fn affects_remotes(&self, plan: &Plan) -> bool {
         let has_remotes =
             |network: &Network| self.remote_counts.keys().any(|(_, id)| *id == network.id);
@@ -80,7 +81,8 @@ impl Planner<'_> {
         }
         let old_address =
             old_underlay.map(|old| old.address).filter(|old| old.is_ipv4() == address.is_ipv4());
-        // If the device has lost its address, the previous one stays in use, because it is likely to return.
+        // If the device has lost its address, the previous one stays in use, because it is likely
+        // to return.
         let address =
             Some(address).filter(|a| !a.is_unspecified()).or(old_address).unwrap_or(address);
         let is_other_family = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
@@ -104,8 +106,8 @@ impl Planner<'_> {
         self.next.model.underlay = Some(Arc::new(underlay));
     }
 
-    /// Assigns VNIs. An overlay gets its explicit VNI, or keeps its previous one if no other network requests that, or gets the lowest free
-    /// one.
+    /// Assigns VNIs. An overlay gets its explicit VNI, or keeps its previous one if no other
+    /// network requests that, or gets the lowest free one.
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
         let overlays = || desired.networks().filter_map(|net| Some((&net.name, net.overlay?.vni)));
         let old_vnis = std::mem::take(&mut self.next.vnis);
@@ -126,8 +128,8 @@ impl Planner<'_> {
     /// underlay's MTU is too small.
     ///
     /// A network keeps its MTU when the device's MTU falls, because its endpoints' connections rely
-    /// on it; they get ICMP errors instead. On another device or IP version, a derived MTU is derived
-    /// again. While the device is missing, any MTU is accepted.
+    /// on it; they get ICMP errors instead. On another device or IP version, a derived MTU is
+    /// derived again. While the device is missing, any MTU is accepted.
     pub(crate) fn resolve_mtu(&mut self, spec: &config::Network, desired: &Desired) -> Option<Mtu> {
         let Some(overlay) = &spec.overlay else { return Some(spec.mtu) };
         let underlay = self.next.model.underlay.as_ref()?;
@@ -136,12 +138,13 @@ impl Planner<'_> {
         let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
         let old = old.filter(|_| underlay.spec.mtu.is_none());
-        // The previous MTU is kept only if these settings are unchanged: enabling encryption, for example, must lower it.
+        // The previous MTU is kept only if these settings are unchanged: enabling encryption, for
+        // example, must lower it.
         let mtu_settings = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
         let old = old.filter(|old| old.overlay.map(mtu_settings) == spec.overlay.map(mtu_settings));
         let old_mtu = old.map(|old| old.mtu);
-        // ESP tunnel mode adds a second IP header. It is subtracted only from a derived MTU; with an explicit MTU, senders get ICMP errors
-        // instead.
+        // ESP tunnel mode adds a second IP header. It is subtracted only from a derived MTU; with
+        // an explicit MTU, senders get ICMP errors instead.
         let tunnel_overhead = match underlay.address {
             _ if !(overlay.encrypted && desired.has_tunnel_sa) => 0,
             IpAddr::V4(_) => 20,
@@ -258,7 +261,8 @@ impl Planner<'_> {
     }
 }
 
-/// The device's addresses. The current tunnel address comes first while the device still has it, because peers send to it.
+/// The device's addresses. The current tunnel address comes first while the device still has it,
+/// because peers send to it.
 fn assigned_addresses(link: &Link, in_use: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
     let in_use = in_use.filter(|address| link.addresses.contains(address));
     in_use.into_iter().chain(link.addresses.clone()).filter(|address| !address.is_unspecified())

@@ -31,7 +31,8 @@ pub(crate) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// A planner for the transition from the model `old`. `next` is the starting state, which planning then modifies.
+    /// A planner for the transition from the model `old`. `next` is the starting state, which
+    /// planning then modifies.
     pub(super) fn new(old: &'a Model, next: Inventory, now: Duration) -> Self {
         let (plan, leased_ips, released_addresses, is_underlay_mtu_known, errors) =
             Default::default();
@@ -47,7 +48,8 @@ impl<'a> Planner<'a> {
         for (device, spec) in uplink::uplink_specs(desired) {
             let network = spec.network;
             let mtu = spec.mtu;
-            // A device can have only one XDP program, so a parent that is also the underlay uses AF_PACKET.
+            // A device can have only one XDP program, so a parent that is also the underlay uses
+            // AF_PACKET.
             let (name, io) = match &desired.underlay {
                 Some(underlay) if underlay.device == device => {
                     (format!("{device}:parent"), Io::AfPacket)
@@ -170,8 +172,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Rejects a new explicit MAC address if an existing endpoint already uses it as its default, because neighbours have cached that
-    /// mapping.
+    /// Rejects a new explicit MAC address if an existing endpoint already uses it as its default,
+    /// because neighbours have cached that mapping.
     fn reject_macs_in_use(
         &mut self,
         with_mac: &[&(Origin, config::Port)],
@@ -199,7 +201,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans an endpoint. `used_macs` holds the MAC addresses taken so far, each with the gateway port ID of its network.
+    /// Plans an endpoint. `used_macs` holds the MAC addresses taken so far, each with the gateway
+    /// port ID of its network.
     fn plan_endpoint(
         &mut self,
         origin: Origin,
@@ -264,7 +267,8 @@ impl<'a> Planner<'a> {
         vlans.map_err(push_error).ok()
     }
 
-    /// Returns `old` if the object already has a port ID, or else assigns one to `owner`. Records an error against `name` if none is free.
+    /// Returns `old` if the object already has a port ID, or else assigns one to `owner`. Records
+    /// an error against `name` if none is free.
     pub(super) fn assign_port_id(
         &mut self,
         name: &str,
@@ -297,7 +301,8 @@ fn used_ids(model: &Model) -> (BTreeSet<SegmentId>, BTreeSet<PortId>) {
     (segments, port_owners(model).map(|(_, id)| id).collect())
 }
 
-/// The changes from `old` to `new`: first the removed keys with `None`, then the keys that have a new value.
+/// The changes from `old` to `new`: first the removed keys with `None`, then the keys that have a
+/// new value.
 pub(super) fn map_changes<K: Ord + Clone, V: PartialEq + Copy>(
     old: &BTreeMap<K, V>,
     new: &BTreeMap<K, V>,

@@ -11,7 +11,8 @@ use config::service::{Listener, PortClaims, Published};
 use super::planner::{Planner, map_changes};
 use crate::PlanError;
 
-/// The range of automatically allocated published ports, which lies below the kernel's ephemeral ports.
+/// The range of automatically allocated published ports, which lies below the kernel's ephemeral
+/// ports.
 const ALLOCATION_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
 /// Identifies a service's listener: the service's name, the protocol and the service's own port.
@@ -59,7 +60,8 @@ fn listener_key(spec: &config::Service, listener: &Listener) -> ListenerKey {
 }
 
 impl Planner<'_> {
-    /// Allocates the automatic published ports of all `services`, outside `occupied_ports`. A listener keeps the port that it has.
+    /// Allocates the automatic published ports of all `services`, outside `occupied_ports`. A
+    /// listener keeps the port that it has.
     pub(crate) fn allocate_published_ports(
         &mut self,
         services: &[&config::Service],
@@ -93,7 +95,8 @@ impl Planner<'_> {
                 continue;
             }
             let protocol = listener.protocol;
-            // A newly allocated port must be free on all host addresses, so that it stays valid if the listener's address changes.
+            // A newly allocated port must be free on all host addresses, so that it stays valid if
+            // the listener's address changes.
             let published =
                 listener.published.map(|published| Published { address: None, ..published });
             let on_all_addresses = Listener { published, ..listener };
@@ -140,7 +143,8 @@ mod tests {
         format!("[[service]]\nname = \"{name}\"\nnetwork = \"web\"\nports = [{ports}]\n")
     }
 
-    /// A configuration with one service per (name, host port) pair, each publishing TCP and UDP port 53 at that host port.
+    /// A configuration with one service per (name, host port) pair, each publishing TCP and UDP
+    /// port 53 at that host port.
     fn dns_services(services: &[(&str, &str)]) -> String {
         let dns_toml = |(name, port): &(&str, &str)| {
             service_toml(name, &format!("'{port}:53', '{port}:53/udp'"))

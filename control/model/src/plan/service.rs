@@ -77,7 +77,8 @@ impl Inventory {
         results.map_err(|source| PlanError::from_ipam(&lease_owner(&service.name), source))
     }
 
-    /// Plans an update of the backends' health in `services`, as `is_failing` reports it; `None` if nothing changes.
+    /// Plans an update of the backends' health in `services`, as `is_failing` reports it; `None` if
+    /// nothing changes.
     pub fn plan_backend_health(
         &self,
         services: &BTreeSet<String>,
@@ -91,8 +92,8 @@ impl Inventory {
         })
     }
 
-    /// Plans marking all backends of the named services as failing, and ending the drains of their removed backends; `None` if nothing
-    /// changes.
+    /// Plans marking all backends of the named services as failing, and ending the drains of their
+    /// removed backends; `None` if nothing changes.
     pub fn fail_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
             for status in &mut service.standings {
@@ -102,7 +103,8 @@ impl Inventory {
         })
     }
 
-    /// Plans the result of applying `change` to the backend statuses of these services; `None` if nothing changes.
+    /// Plans the result of applying `change` to the backend statuses of these services; `None` if
+    /// nothing changes.
     fn change_status(
         &self,
         services: &BTreeSet<String>,
@@ -173,7 +175,8 @@ impl Planner<'_> {
     }
 }
 
-/// The owner name under which a service's VIPs are leased in IPAM. It cannot collide with an endpoint's name.
+/// The owner name under which a service's VIPs are leased in IPAM. It cannot collide with an
+/// endpoint's name.
 pub(crate) fn lease_owner(name: &str) -> String {
     format!("{OWNER_PREFIX}{name}")
 }
@@ -184,8 +187,8 @@ pub(crate) fn service_of_owner(owner: &str) -> Option<&str> {
 
 const OWNER_PREFIX: &str = "service ";
 
-/// Whether a service keeps a leased address. It keeps its explicit VIPs or, if there are none, the first address in each subnet with a
-/// gateway, which is also added to `kept`.
+/// Whether a service keeps a leased address. It keeps its explicit VIPs or, if there are none, the
+/// first address in each subnet with a gateway, which is also added to `kept`.
 pub(crate) fn keeps_vip(
     service: &config::Service,
     network: &config::Network,

@@ -31,7 +31,8 @@ impl Inventory {
         let result = match step {
             Step::Peer { old, new } => planner.step_peer(old.as_ref(), new.as_ref()),
             Step::Service { old, new } => planner.plan_service_step(old.as_ref(), new.as_ref()),
-            // A removal may free a default MAC address, and only a full plan can return it to the endpoint that had to use a fallback.
+            // A removal may free a default MAC address, and only a full plan can return it to the
+            // endpoint that had to use a fallback.
             _ if self.has_fallback_mac => None,
             _ if self.affects_selected_backends(step) => None,
             Step::Remote { old, new } => planner.plan_remote_step(old.as_ref(), new.as_ref()),
@@ -62,8 +63,8 @@ impl Inventory {
 }
 
 impl Plan {
-    /// Completes the incremental plan of `step` with the keys of the object's new `body` for which [`Step`] has no fields. Returns `None`
-    /// if a full plan is needed.
+    /// Completes the incremental plan of `step` with the keys of the object's new `body` for which
+    /// [`Step`] has no fields. Returns `None` if a full plan is needed.
     pub fn with_body(mut self, step: &Step, body: &serde_json::Value) -> Option<Self> {
         let model = &mut self.next.model;
         match step {
@@ -93,8 +94,8 @@ impl Plan {
         }
     }
 
-    /// Completes the incremental plan that adds or changes `endpoint` with its selectors. Returns `None` if a full plan is needed,
-    /// because a service lists one of them.
+    /// Completes the incremental plan that adds or changes `endpoint` with its selectors. Returns
+    /// `None` if a full plan is needed, because a service lists one of them.
     pub fn with_selectors(mut self, endpoint: &str, selectors: Selectors) -> Option<Self> {
         let model = &mut self.next.model;
         if model.selectors_of(endpoint) == selectors.as_slice() {
@@ -111,8 +112,9 @@ impl Plan {
         Some(self)
     }
 
-    /// Merges `later`, a plan computed from this plan's result, into this one. Both must change only remote endpoints, so that there is
-    /// nothing to store. Several changes of one peer are merged into at most one.
+    /// Merges `later`, a plan computed from this plan's result, into this one. Both must change
+    /// only remote endpoints, so that there is nothing to store. Several changes of one peer are
+    /// merged into at most one.
     pub fn merge(&mut self, later: Self) {
         self.next = later.next;
         for mut change in later.changes {
@@ -133,8 +135,8 @@ impl Plan {
 
 /// The incremental planning methods. Each returns `None` if a full plan is needed instead.
 impl Planner<'_> {
-    /// Plans the addition, change or removal of a peer. The peers determine the underlay's IP version, so a full plan is needed for the
-    /// only peer and for a peer of another IP version.
+    /// Plans the addition, change or removal of a peer. The peers determine the underlay's IP
+    /// version, so a full plan is needed for the only peer and for a peer of another IP version.
     fn step_peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
         let model = self.old;
         let underlay = model.underlay.as_ref()?;
@@ -150,7 +152,8 @@ impl Planner<'_> {
             (None, Some(new)) => self.add_peer(new),
             (Some(old), Some(new)) => {
                 let old_peer = model.peers.get(&old.name)?;
-                // If the peer loses its fingerprint, its remotes in encrypted networks may become invalid.
+                // If the peer loses its fingerprint, its remotes in encrypted networks may become
+                // invalid.
                 let loses_fingerprint = old.fingerprint.is_some() && new.fingerprint.is_none();
                 if loses_fingerprint && !old_peer.segments.is_empty() {
                     return None;
@@ -184,7 +187,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans the removal of a peer; `None` if it still has remote endpoints, which needs a full plan.
+    /// Plans the removal of a peer; `None` if it still has remote endpoints, which needs a full
+    /// plan.
     fn remove_peer(&mut self, spec: &config::Peer) -> Option<()> {
         let peer = self.next.model.peers.remove(&spec.name)?;
         if !peer.segments.is_empty() {
@@ -229,7 +233,8 @@ impl Planner<'_> {
         for address in &spec.addresses {
             self.mark_remote_ip(&spec.network, address.ip, || spec.to_string());
         }
-        // A local endpoint may have been assigned the same MAC address. An incremental plan cannot assign it another one.
+        // A local endpoint may have been assigned the same MAC address. An incremental plan cannot
+        // assign it another one.
         if self.old.residents.contains_key(&remote.mac_key()) {
             return None;
         }
@@ -285,7 +290,8 @@ impl Planner<'_> {
         Some(())
     }
 
-    /// Plans a change of an endpoint's aliases, ACL, DSCP or limits, or a container engine's move of its device. Any other change needs a full plan.
+    /// Plans a change of an endpoint's aliases, ACL, DSCP or limits, or a container engine's move
+    /// of its device. Any other change needs a full plan.
     fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
         let config::Port { device, aliases, acl, dscp, limits, .. } = old.clone();
         let with_old_keys = config::Port { device, aliases, acl, dscp, limits, ..new.clone() };
@@ -315,8 +321,8 @@ impl Planner<'_> {
     }
 
     /// Plans a service's change. A full plan is needed if the service or its network is not in the
-    /// model, or if the network gains its first or loses its last published port. Automatic published
-    /// ports are chosen without regard to the host's sockets.
+    /// model, or if the network gains its first or loses its last published port. Automatic
+    /// published ports are chosen without regard to the host's sockets.
     fn plan_service_step(
         &mut self,
         old: Option<&Arc<config::Service>>,
@@ -403,12 +409,14 @@ impl Planner<'_> {
     }
 }
 
-/// Adapts an optional lookup for `?`: gives `Some(None)` if there was nothing to look up, and `None` if the lookup found nothing.
+/// Adapts an optional lookup for `?`: gives `Some(None)` if there was nothing to look up, and
+/// `None` if the lookup found nothing.
 fn transpose_lookup<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }
 
-/// The changes that replace one remote endpoint with another: a single `RemoteChanged` if segment and MAC address stay the same.
+/// The changes that replace one remote endpoint with another: a single `RemoteChanged` if segment
+/// and MAC address stay the same.
 fn remote_changes(removed: Option<Arc<Remote>>, added: Option<Arc<Remote>>) -> Vec<Change> {
     match (removed, added) {
         (Some(old), Some(new)) if old == new => Vec::new(),

@@ -1,4 +1,5 @@
-//! Reserved disk space that lets deletions succeed on a full disk: redb writes new pages even to delete rows.
+//! Reserved disk space that lets deletions succeed on a full disk: redb writes new pages even to
+//! delete rows.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read};
@@ -7,8 +8,8 @@ use std::path::PathBuf;
 /// The size of the reserve: enough for the recovery after a failed write and for one transaction.
 const RESERVE_BYTES: u64 = 1 << 20;
 
-/// A file of zeroes that reserves disk space next to the state file. I/O errors are ignored, because the space is needed only on a full
-/// disk.
+/// A file of zeroes that reserves disk space next to the state file. I/O errors are ignored,
+/// because the space is needed only on a full disk.
 #[derive(Debug, Default)]
 pub(super) struct ReservedSpace {
     /// The reserve file; `None` for a store on a custom backend, as in tests.

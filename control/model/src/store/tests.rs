@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::*;
 
-/// The environment variable that makes the test binary act as the writer child process. Its value is the state directory.
+/// The environment variable that makes the test binary act as the writer child process. Its value
+/// is the state directory.
 const WRITER_DIR_VAR: &str = "HEDDLE_TEST_STORE_WRITER";
 
 /// An empty store in a directory that is removed on drop.
@@ -188,13 +189,15 @@ fn a_killed_writer_loses_nothing_acknowledged() {
         let objects: BTreeSet<u64> =
             state.objects.iter().map(|stored| stored.name().parse().unwrap()).collect();
         assert!(acknowledged.is_subset(&leases), "round {round}");
-        // Each transaction writes one lease and one object, so the two sets are equal if transactions are atomic.
+        // Each transaction writes one lease and one object, so the two sets are equal if
+        // transactions are atomic.
         assert_eq!(leases, objects);
     }
     assert!(acknowledged.len() >= 7 + 14 + 21 + 28 + 35);
 }
 
-/// Starts a writer process, kills it after `count` acknowledged writes, and returns the numbers of all writes that it acknowledged.
+/// Starts a writer process, kills it after `count` acknowledged writes, and returns the numbers of
+/// all writes that it acknowledged.
 fn kill_writer_after(directory: &Path, count: usize) -> Vec<u64> {
     let test_name = "store::tests::a_killed_writer_loses_nothing_acknowledged";
     let mut child = Command::new(std::env::current_exe().unwrap())

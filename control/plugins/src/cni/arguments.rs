@@ -1,4 +1,5 @@
-//! A container's static addresses and access rules, which a runtime passes in `runtimeConfig`, `args.cni` or `CNI_ARGS`.
+//! A container's static addresses and access rules, which a runtime passes in `runtimeConfig`,
+//! `args.cni` or `CNI_ARGS`.
 
 use std::net::IpAddr;
 
@@ -16,8 +17,9 @@ pub(super) struct StaticAddresses {
 }
 
 impl StaticAddresses {
-    /// Collects the static addresses that the runtime requests. For each IP version and for the MAC address, the order of precedence is
-    /// `runtimeConfig`, `args.cni`, and the environment variable `CNI_ARGS`.
+    /// Collects the static addresses that the runtime requests. For each IP version and for the MAC
+    /// address, the order of precedence is `runtimeConfig`, `args.cni`, and the environment
+    /// variable `CNI_ARGS`.
     pub(super) fn of(config: &Config, cni_args: &str, subnets: &[IpNet]) -> Self {
         let runtime = &config.runtime_config;
         let from_runtime =
@@ -31,8 +33,9 @@ impl StaticAddresses {
             .with_fallback(Self::parse_cni_args(cni_args).retain_usable(subnets))
     }
 
-    /// Discards, with a warning, IP addresses outside `subnets` and MAC addresses that are not unicast. They are not errors, because CNI
-    /// arguments are optional and may be meant for another network of the container.
+    /// Discards, with a warning, IP addresses outside `subnets` and MAC addresses that are not
+    /// unicast. They are not errors, because CNI arguments are optional and may be meant for
+    /// another network of the container.
     fn retain_usable(mut self, subnets: &[IpNet]) -> Self {
         let is_in_network = |text: &str| {
             let address =
@@ -52,7 +55,8 @@ impl StaticAddresses {
         self
     }
 
-    /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other plugins.
+    /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other
+    /// plugins.
     fn parse_cni_args(cni_args: &str) -> Self {
         let values_of = |key| {
             let pairs = cni_args.split(';').filter_map(|pair| pair.split_once('='));
@@ -71,7 +75,8 @@ impl StaticAddresses {
     }
 }
 
-/// The endpoint's keys for the access rules in `args.heddle`, or else in `CNI_ARGS`. There, `HEDDLE_ACL` is repeated for each rule.
+/// The endpoint's keys for the access rules in `args.heddle`, or else in `CNI_ARGS`. There,
+/// `HEDDLE_ACL` is repeated for each rule.
 pub(super) fn rule_keys(config: &Config, cni_args: &str) -> client::objects::Keys {
     let args = config.others.get("args").and_then(|args| args.get("heddle"));
     let options = crate::acl::OPTIONS.into_iter().filter_map(|key| {

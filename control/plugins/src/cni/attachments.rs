@@ -27,7 +27,8 @@ pub(super) struct Attachments {
     lock_path: PathBuf,
 }
 
-/// How many characters of the container ID an endpoint's name includes. It is long because some IDs start with a shared group name.
+/// How many characters of the container ID an endpoint's name includes. It is long because some IDs
+/// start with a shared group name.
 const ID_PREFIX_LEN: usize = 20;
 
 /// The endpoint name for a container's device: a readable prefix and a unique hash.
@@ -51,15 +52,17 @@ impl Attachments {
         Ok(Self { client: Client::new(api)?, lock_path: api.with_extension("plugin-lock") })
     }
 
-    /// Waits until no other plugin process changes networks or chooses addresses, and excludes them until the file is dropped. `None`
-    /// if the socket's directory is read-only; the daemon then refuses the later of two conflicting requests.
+    /// Waits until no other plugin process changes networks or chooses addresses, and excludes them
+    /// until the file is dropped. `None` if the socket's directory is read-only; the daemon then
+    /// refuses the later of two conflicting requests.
     pub(super) fn lock(&self) -> Option<File> {
         let file =
             File::options().append(true).create(true).mode(0o600).open(&self.lock_path).ok()?;
         file.lock().ok().map(|()| file)
     }
 
-    /// The network that `keys` name, or else the one that they must [share](segment). Docker removes its networks whoever uses them.
+    /// The network that `keys` name, or else the one that they must [share](segment). Docker
+    /// removes its networks whoever uses them.
     pub(super) fn find_network(&self, keys: &Keys) -> Result<Option<Network>> {
         self.call(async |api| {
             if let Some(network) = api.network(keys["name"].as_str().unwrap_or_default()).await? {
@@ -78,7 +81,8 @@ impl Attachments {
         self.call(async |api| segment::add_subnets(api, network, keys).await)
     }
 
-    /// Returns the network `name`, and creates it from `keys` if it does not exist. Fails if its settings differ from `required`.
+    /// Returns the network `name`, and creates it from `keys` if it does not exist. Fails if its
+    /// settings differ from `required`.
     pub(super) fn network(&self, name: &str, keys: &Keys, required: &Keys) -> Result<Network> {
         let existing = self.call(async |api| {
             if let Some(network) = api.network(name).await? {
@@ -87,7 +91,8 @@ impl Attachments {
             let mut keys = keys.clone();
             network::prefer_offload(api, &mut keys).await?;
             match api.create_network(&keys).await {
-                // If creation failed, a concurrent plugin process may have created the network first.
+                // If creation failed, a concurrent plugin process may have created the network
+                // first.
                 Err(error) => api.network(name).await.ok().flatten().ok_or(error),
                 created => created,
             }
@@ -105,9 +110,11 @@ impl Attachments {
         Ok(self.client.block_on(request(self.client.heddle()))?)
     }
 
-    /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
+    /// Creates an endpoint, and fails unless the switch could open its device. On failure, the
+    /// endpoint is removed again.
     pub(super) fn attach(&self, spec: &EndpointSpec<'_>, rules: &Keys) -> Result<Endpoint> {
-        // First remove old published ports: their services remain if an administrator has deleted the endpoint.
+        // First remove old published ports: their services remain if an administrator has deleted
+        // the endpoint.
         self.call(async |api| publish::unpublish(api, spec.name).await)?;
         let result = self.call(async |api| match api.create_endpoint_with(spec, rules).await {
             // A stale endpoint may have this name, for example from before a reboot.
@@ -149,8 +156,9 @@ impl Attachments {
         })
     }
 
-    /// Removes the CNI endpoints but `own_name` whose namespaces have ended. Returns whether there were any. Only those beside the
-    /// namespace of `sandbox` are examined, since this process may not see other directories.
+    /// Removes the CNI endpoints but `own_name` whose namespaces have ended. Returns whether there
+    /// were any. Only those beside the namespace of `sandbox` are examined, since this process may
+    /// not see other directories.
     pub(super) fn remove_dead_attachments(
         &self,
         sandbox: &Sandbox,
@@ -173,7 +181,8 @@ impl Attachments {
         Ok(has_removed_any)
     }
 
-    /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
+    /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no
+    /// teardown for containers lost in a reboot.
     pub(super) fn remove_stale(&self, prefix: &str) -> Result<()> {
         let ports = self.call(AsyncClient::ports)?;
         let is_netns_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
@@ -203,7 +212,8 @@ async fn remove_endpoint(api: &AsyncClient, endpoint: &str) -> Result<(), client
     api.delete_record(&details.network, (RECORD_TABLE, endpoint)).await
 }
 
-/// Sets a network's subnets and gateways from IPAM addresses, unless they are configured. If `ips` is empty, the cluster allocates a subnet.
+/// Sets a network's subnets and gateways from IPAM addresses, unless they are configured. If `ips`
+/// is empty, the cluster allocates a subnet.
 pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     if ips.is_empty() {
         return;
@@ -217,7 +227,8 @@ pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
-/// A port mapping from the container runtime: (protocol, host address, (first host port, first container port), number of ports).
+/// A port mapping from the container runtime: (protocol, host address, (first host port, first
+/// container port), number of ports).
 pub(super) type RuntimeMapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 
 /// Merges the container runtime's port mappings into the port ranges to publish.

@@ -1,6 +1,8 @@
-//! Applies to an endpoint what the plugins after heddle in a chain have set: the limits of `bandwidth`, and the MAC address of `tuning`.
+//! Applies to an endpoint what the plugins after heddle in a chain have set: the limits of
+//! `bandwidth`, and the MAC address of `tuning`.
 //!
-//! Nothing tells a plugin that its chain has ended. So the daemon checks each new [placeholder](super::placeholder), at growing intervals.
+//! Nothing tells a plugin that its chain has ended. So the daemon checks each new
+//! [placeholder](super::placeholder), at growing intervals.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -157,7 +159,8 @@ impl Chain {
         Ok(())
     }
 
-    /// A container with `CAP_NET_ADMIN` can change its MAC address too. So a change counts only once, and only if `tuning` has saved the old one.
+    /// A container with `CAP_NET_ADMIN` can change its MAC address too. So a change counts only
+    /// once, and only if `tuning` has saved the old one.
     fn apply_mac(api: &Path, attachment: &Attachment) -> Result<()> {
         let Some(old_mac) = replaced_mac(attachment) else { return Ok(()) };
         let client = Attachments::connect(api)?;
@@ -175,7 +178,8 @@ impl Chain {
             sandbox.with_device(|_, link| Ok(link.mac.to_string()))?.filter(|mac| *mac != old_mac);
         if patch.mac.is_some() {
             client.call(async |api| api.update_endpoint(&name, &patch).await)?;
-            // Anti-spoofing admits only the link-local address of the new MAC address, and may have dropped the first solicitations.
+            // Anti-spoofing admits only the link-local address of the new MAC address, and may have
+            // dropped the first solicitations.
             sandbox.with_device(|netlink, link| {
                 netlink.renew_link_local(link.index, link.mac)?;
                 netlink.forget_unresolved_neighbors(link.index)

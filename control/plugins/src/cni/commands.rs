@@ -29,7 +29,8 @@ pub(super) fn add(request: &Request) -> Result<Value> {
     let allocation =
         if request.uses_dhcp() { IpamResult::default() } else { ipam::allocate(request)? };
     let result = attach(request, &client, &sandbox, &allocation).or_else(|error| {
-        // A container that has ended without DEL may have the address, the namespace or a published port.
+        // A container that has ended without DEL may have the address, the namespace or a published
+        // port.
         let has_removed_any = client.remove_dead_attachments(&sandbox, &request.endpoint_name()?);
         if has_removed_any == Ok(true) {
             attach(request, &client, &sandbox, &allocation)
@@ -49,7 +50,8 @@ pub(super) fn delete(request: &Request) -> Result<()> {
     let name = request.endpoint_name()?;
     let release_ips = || ipam::run_plugin(request, "DEL").map(drop);
     if request.uses_dhcp() {
-        // The DHCP release is sent through the container's device, so it must precede the device's removal.
+        // The DHCP release is sent through the container's device, so it must precede the device's
+        // removal.
         return release_ips().and(client.detach(&name));
     }
     client.detach(&name).and_then(|()| release_ips())
@@ -80,13 +82,15 @@ pub(super) fn check(request: &Request) -> Result<()> {
     ipam::run_plugin(request, "CHECK").map(drop)
 }
 
-/// CNI GC: removes the endpoints that the runtime does not list as valid attachments. An error does not stop the other removals.
+/// CNI GC: removes the endpoints that the runtime does not list as valid attachments. An error does
+/// not stop the other removals.
 pub(super) fn garbage_collect(request: &Request) -> Result<()> {
     let client = Attachments::connect(&request.api)?;
     let mut stale_names = endpoints_of(request, &client)?;
     match request.valid_endpoints()? {
         Some(valid) => stale_names.retain(|name| !valid.contains(name)),
-        // `cnitool gc` sends no list of valid attachments, because it has already deleted all attachments that it knows.
+        // `cnitool gc` sends no list of valid attachments, because it has already deleted all
+        // attachments that it knows.
         None if stale_names.is_empty() => {}
         None => {
             let message = format!(

@@ -1,5 +1,6 @@
-//! CNI ADD with the IPAM plugin `dhcp`. That plugin gets and renews the lease through the container's
-//! device, so the endpoint is first created without addresses, and is given the leased ones afterwards.
+//! CNI ADD with the IPAM plugin `dhcp`. That plugin gets and renews the lease through the
+//! container's device, so the endpoint is first created without addresses, and is given the leased
+//! ones afterwards.
 
 use client::objects::{EndpointSpec, Keys, Network};
 use serde_json::json;
@@ -10,7 +11,8 @@ use super::ipam::{self, Ip};
 use super::request::Request;
 use super::result::ContainerSettings;
 
-/// The endpoint before its lease. It needs a MAC address of its own: the default derives from the IPv4 address, and would change with the lease.
+/// The endpoint before its lease. It needs a MAC address of its own: the default derives from the
+/// IPv4 address, and would change with the lease.
 pub(super) fn without_addresses<'s>(spec: EndpointSpec<'s>, mac: &'s str) -> EndpointSpec<'s> {
     EndpointSpec { mac: spec.mac.or(Some(mac)), allocate: Some(false), ..spec }
 }
@@ -36,7 +38,8 @@ pub(super) fn lease(
     })
 }
 
-/// Builds the network update that adds a DHCP lease's subnets and router, if the network does not have them yet.
+/// Builds the network update that adds a DHCP lease's subnets and router, if the network does not
+/// have them yet.
 fn lease_patch(network: &Network, leased: &[Ip]) -> Keys {
     let mut patch = Keys::new();
     let subnets = leased.iter().map(|ip| ip.address.trunc());

@@ -85,7 +85,8 @@ struct Failure {
     msg: Option<String>,
 }
 
-/// Runs the IPAM plugin's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
+/// Runs the IPAM plugin's ADD to allocate addresses. If that fails, runs its DEL to release any
+/// partial allocation.
 pub(super) fn allocate(request: &Request) -> Result<IpamResult> {
     let output = run_plugin(request, "ADD").inspect_err(|_| _ = run_plugin(request, "DEL"))?;
     if output.is_null() {
@@ -102,7 +103,8 @@ pub(super) fn run_plugin(request: &Request, command: &str) -> Result<Value> {
     let mut process = Command::new(find_plugin(plugin, &request.env_var("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(io_error)?;
-    // Ignore write errors: an IPAM plugin that does not read its configuration may have exited already.
+    // Ignore write errors: an IPAM plugin that does not read its configuration may have exited
+    // already.
     _ = process.stdin.take().map(|mut input| input.write_all(request.config_text.as_bytes()));
     let mut stdout = Vec::new();
     let output =

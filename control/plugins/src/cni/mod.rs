@@ -1,7 +1,8 @@
-//! The CNI plugin (specification 1.1.0) and the [`netavark`] plugin for Podman. The runtime executes
-//! heddle once for each operation, which becomes requests to the API.
+//! The CNI plugin (specification 1.1.0) and the [`netavark`] plugin for Podman. The runtime
+//! executes heddle once for each operation, which becomes requests to the API.
 //!
-//! Neither keeps state of its own: an endpoint's name derives from its container ID and device name.
+//! Neither keeps state of its own: an endpoint's name derives from its container ID and device
+//! name.
 
 mod arguments;
 mod attachments;
@@ -58,7 +59,8 @@ fn read_stdin() -> Result<String> {
     Ok(text)
 }
 
-/// For fuzzing: parses and validates a CNI configuration, without contacting a daemon or entering a container.
+/// For fuzzing: parses and validates a CNI configuration, without contacting a daemon or entering a
+/// container.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
@@ -77,7 +79,8 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// For fuzzing: runs a CNI command for `eth0` of a fixed container. The input cannot select another API socket or an IPAM plugin.
+/// For fuzzing: runs a CNI command for `eth0` of a fixed container. The input cannot select another
+/// API socket or an IPAM plugin.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
     use crate::fuzz::Effect;
@@ -118,7 +121,8 @@ fn execute(command: &str, request: &Request) -> Result<Value> {
     }
 }
 
-/// The CNI version of the reply: the `cniVersion` of the configuration `text`, or else the newest supported version.
+/// The CNI version of the reply: the `cniVersion` of the configuration `text`, or else the newest
+/// supported version.
 fn reply_version(text: &str) -> String {
     let config = serde_json::from_str::<Value>(text).unwrap_or_default();
     config["cniVersion"].as_str().unwrap_or(CNI_VERSIONS[CNI_VERSIONS.len() - 1]).to_owned()

@@ -111,7 +111,8 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_str(text).map_err(decode_error)
 }
 
-/// For fuzzing: parses and validates netavark's description of a container, without contacting a daemon.
+/// For fuzzing: parses and validates netavark's description of a container, without contacting a
+/// daemon.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let container: Container = read(text)?;
@@ -120,7 +121,8 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// For fuzzing: runs `setup` if `is_setup`, and otherwise `teardown`. The input cannot select another API socket.
+/// For fuzzing: runs `setup` if `is_setup`, and otherwise `teardown`. The input cannot select
+/// another API socket.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
     use crate::fuzz::Effect;
@@ -195,7 +197,8 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     }))
 }
 
-/// Whether `network` has or may get the subnets of other networks on its device, from which the container must get no address.
+/// Whether `network` has or may get the subnets of other networks on its device, from which the
+/// container must get no address.
 fn may_have_other_subnets(
     container: &Container,
     settings: &Settings,
@@ -226,7 +229,8 @@ fn choose_addresses(
     Ok(fixed)
 }
 
-/// Pairs each address or subnet with its gateway. A shared network does not have the routers of all its subnets.
+/// Pairs each address or subnet with its gateway. A shared network does not have the routers of all
+/// its subnets.
 fn with_gateways(
     addresses: &[IpNet],
     spec: &Network,
@@ -241,7 +245,8 @@ fn with_gateways(
     ips
 }
 
-/// Adds the routes of `--route`. One that cannot be installed causes a warning, and the container starts.
+/// Adds the routes of `--route`. One that cannot be installed causes a warning, and the container
+/// starts.
 fn add_static_routes(sandbox: &Sandbox, network: &Network, has_netavark_metrics: bool) {
     for route in network.routes.iter().flatten() {
         let priority = route.metric.or(Some(DEFAULT_METRIC));
@@ -273,7 +278,8 @@ fn teardown(api: &Path, container: &Container) -> Result<Value> {
     Ok(Value::Null)
 }
 
-/// The container's DNS search domains: `dns.podman` and the host's. Podman omits the host's domains once a network supplies any.
+/// The container's DNS search domains: `dns.podman` and the host's. Podman omits the host's domains
+/// once a network supplies any.
 fn search_domains() -> Vec<String> {
     let text = fs::read("/etc/resolv.conf").unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

@@ -1,5 +1,6 @@
-//! The heddle network of a CNI configuration. CNI has no command that creates or removes a network, so ADD creates it, brings an empty
-//! one up to date, and removes what earlier configurations have left in its way.
+//! The heddle network of a CNI configuration. CNI has no command that creates or removes a network,
+//! so ADD creates it, brings an empty one up to date, and removes what earlier configurations have
+//! left in its way.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -20,7 +21,8 @@ use super::request::Request;
 use crate::network::{check_matches, list, security_keys};
 use crate::segment;
 
-/// The table of the daemon's records for this plugin. An endpoint in a shared network has the name of its own network there.
+/// The table of the daemon's records for this plugin. An endpoint in a shared network has the name
+/// of its own network there.
 pub(super) const RECORD_TABLE: &str = "heddle.cni";
 /// The record of a local network that this plugin has created. Its value is a [`Definition`].
 const DEFINITION_RECORD: (&str, &str) = (RECORD_TABLE, "network");
@@ -62,7 +64,8 @@ pub(super) fn find(request: &Request, client: &Attachments) -> Result<Option<Net
     }
 }
 
-/// Returns the network for a container with these addresses, after creating or changing it. Hold the [lock](Attachments::lock).
+/// Returns the network for a container with these addresses, after creating or changing it. Hold
+/// the [lock](Attachments::lock).
 pub(super) fn prepare(
     request: &Request,
     client: &Attachments,
@@ -114,7 +117,8 @@ pub(super) fn warn_of_missing_routes(client: &Attachments, name: &str) -> Result
     Ok(())
 }
 
-/// The keys from which the network is created. Its subnets and gateways default to those of the IPAM result.
+/// The keys from which the network is created. Its subnets and gateways default to those of the
+/// IPAM result.
 pub(super) fn requested_keys(request: &Request, allocation: &IpamResult) -> Result<Keys> {
     let reference = &request.reference;
     let mut keys = link_keys(request)?;
@@ -181,7 +185,8 @@ fn link_keys(request: &Request) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Reads the key `bridge` as the reference plugin does, for which it may name the administrator's bridge, and may have VLANs.
+/// Reads the key `bridge` as the reference plugin does, for which it may name the administrator's
+/// bridge, and may have VLANs.
 fn place_on_bridge(request: &Request, keys: &mut Keys, bridge: &str) -> Result<()> {
     // The default bridge is a leftover of the reference plugin.
     let is_gateway = request.reference.has_gateway().unwrap_or(bridge == DEFAULT_BRIDGE);
@@ -263,7 +268,8 @@ fn redefine(
     }
 }
 
-/// Removes the empty networks and bridges of earlier configurations that overlap the new subnets, and would keep the host's route.
+/// Removes the empty networks and bridges of earlier configurations that overlap the new subnets,
+/// and would keep the host's route.
 fn remove_leftovers(client: &Attachments, keys: &Keys) -> Result<()> {
     let subnets: Vec<IpNet> = list(keys, "subnets");
     for other in client.call(AsyncClient::networks)? {

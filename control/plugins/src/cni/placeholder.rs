@@ -1,7 +1,8 @@
 //! A device on the host for each CNI attachment, which carries no traffic.
 //!
-//! The plugin `bandwidth` looks up the index of the container's veth peer among the host's devices, and adds its qdiscs there. That peer
-//! is in heddle's private namespace, so a placeholder has the same index, and the daemon [reads the qdiscs](super::chained).
+//! The plugin `bandwidth` looks up the index of the container's veth peer among the host's devices,
+//! and adds its qdiscs there. That peer is in heddle's private namespace, so a placeholder has the
+//! same index, and the daemon [reads the qdiscs](super::chained).
 
 use base::hash::fnv1a;
 use netdev::netlink::{self, Link, Netlink};
@@ -13,7 +14,8 @@ use super::request::NAME_PREFIX;
 const DEVICE_PREFIX: &str = "hdlp";
 const ALIAS_PREFIX: &str = "heddle-cni";
 
-/// The parameters of ADD, from which chained plugins derive the names of their devices and files. They are the placeholder's alias.
+/// The parameters of ADD, from which chained plugins derive the names of their devices and files.
+/// They are the placeholder's alias.
 #[derive(Debug)]
 pub(super) struct Attachment {
     pub(super) network: String,

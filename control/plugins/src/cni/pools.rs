@@ -1,5 +1,6 @@
-//! Chooses a container's addresses where the daemon's choice does not fit: from a range that is no prefix, from each of several
-//! subnets, or from some subnets of a [shared network](crate::segment).
+//! Chooses a container's addresses where the daemon's choice does not fit: from a range that is no
+//! prefix, from each of several subnets, or from some subnets of a [shared
+//! network](crate::segment).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -57,7 +58,8 @@ impl Pool {
     }
 }
 
-/// Returns `fixed`, and a free address of each pool whose subnet has none of those. Hold the [lock](Attachments::lock) until they are in use.
+/// Returns `fixed`, and a free address of each pool whose subnet has none of those. Hold the
+/// [lock](Attachments::lock) until they are in use.
 pub(super) fn choose(
     client: &Attachments,
     network: &Network,

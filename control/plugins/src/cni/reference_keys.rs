@@ -1,4 +1,5 @@
-//! The keys of the reference plugins `bridge`, `ptp` and `macvlan`, and their translation into those of `[[network]]`.
+//! The keys of the reference plugins `bridge`, `ptp` and `macvlan`, and their translation into
+//! those of `[[network]]`.
 
 use client::objects::Keys;
 use serde::Deserialize;
@@ -6,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::error::{CniError, Code, Result};
 
-/// The keys in lower case, since Go ignores the case. `bridge`, `mtu` and `vlan` are heddle's keys as well.
+/// The keys in lower case, since Go ignores the case. `bridge`, `mtu` and `vlan` are heddle's keys
+/// as well.
 const NAMES: [&str; 18] = [
     "isgateway",
     "isdefaultgateway",
@@ -54,7 +56,8 @@ pub(super) struct ReferenceKeys {
     pub(super) mac: Option<String>,
     #[serde(rename = "linkincontainer")]
     link_in_container: bool,
-    /// Whether the configuration was written for a reference plugin, and so expects that plugin's defaults. `ipMasq` alone does not show that.
+    /// Whether the configuration was written for a reference plugin, and so expects that plugin's
+    /// defaults. `ipMasq` alone does not show that.
     #[serde(skip)]
     pub(super) are_present: bool,
 }
@@ -136,7 +139,8 @@ impl ReferenceKeys {
         Ok(())
     }
 
-    /// Adds the keys of a network that the host routes. The reference plugins filter nothing, and translate only with `ipMasq`.
+    /// Adds the keys of a network that the host routes. The reference plugins filter nothing, and
+    /// translate only with `ipMasq`.
     pub(super) fn add_routing_keys(&self, keys: &mut Keys) {
         let has_nat = self.ip_masq.as_bool().unwrap_or(!self.are_present);
         if !has_nat {

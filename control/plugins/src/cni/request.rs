@@ -100,8 +100,9 @@ pub(super) struct Bandwidth {
     pub(super) egress_burst: u64,
 }
 
-/// Burst sizes in this range, in bits, are honoured. Larger ones are ignored as defaults: Kubernetes specifies only rates, and containerd
-/// and CRI-O fill in bursts of half a gigabyte or more.
+/// Burst sizes in this range, in bits, are honoured. Larger ones are ignored as defaults:
+/// Kubernetes specifies only rates, and containerd and CRI-O fill in bursts of half a gigabyte or
+/// more.
 const EXPLICIT_BURST_BITS: Range<u64> = 1..u32::MAX as u64;
 
 impl Bandwidth {
@@ -140,7 +141,8 @@ struct Attachment {
 
 /// CNI configuration keys that are not passed to heddle's network.
 const IGNORED_KEYS: [&str; 3] = ["type", "args", "capabilities"];
-/// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
+/// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to
+/// the runtime.
 pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
 const RUNTIME_KEY_PREFIX: &str = "cni.dev/";
 pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
@@ -214,12 +216,14 @@ impl Request {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
-    /// Whether the IPAM plugin is `dhcp`, which needs the container's device to exist before it runs.
+    /// Whether the IPAM plugin is `dhcp`, which needs the container's device to exist before it
+    /// runs.
     pub(super) fn uses_dhcp(&self) -> bool {
         self.ipam_plugin() == Some("dhcp")
     }
 
-    /// The endpoint names for the attachments that the runtime lists as still valid in a GC request; `None` if it sent no list.
+    /// The endpoint names for the attachments that the runtime lists as still valid in a GC
+    /// request; `None` if it sent no list.
     pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>> {
         let Some(list) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
         let config_error =
@@ -237,7 +241,8 @@ impl Request {
         config::container::shortened(&self.config.name)
     }
 
-    /// The configuration's keys that neither CNI nor a reference plugin defines, and the network's name.
+    /// The configuration's keys that neither CNI nor a reference plugin defines, and the network's
+    /// name.
     pub(super) fn network_keys(&self) -> Map<String, Value> {
         let mut keys = self.config.others.clone();
         keys.retain(|key, _| {

@@ -36,7 +36,8 @@ pub(super) struct IpConfig {
     version: Option<char>,
 }
 
-/// Parses the array `key` of a previous plugin's CNI result. Malformed entries become `None`, so that indices are preserved.
+/// Parses the array `key` of a previous plugin's CNI result. Malformed entries become `None`, so
+/// that indices are preserved.
 pub(super) fn parse_entries<T: DeserializeOwned>(
     result: &Map<String, Value>,
     key: &str,
@@ -45,7 +46,8 @@ pub(super) fn parse_entries<T: DeserializeOwned>(
     entries.map(|entry| T::deserialize(entry).ok()).collect()
 }
 
-/// The metric of a default route that the configuration has not asked for, so that one which another plugin adds comes first.
+/// The metric of a default route that the configuration has not asked for, so that one which
+/// another plugin adds comes first.
 const IMPLIED_ROUTE_METRIC: u32 = 1025;
 
 #[derive(Debug)]
@@ -116,8 +118,9 @@ impl ContainerSettings {
         }
     }
 
-    /// Builds the CNI result: the previous plugin's result plus these interfaces, and the addresses, routes and DNS settings. The plugin
-    /// `firewall` takes the first interface for the bridge.
+    /// Builds the CNI result: the previous plugin's result plus these interfaces, and the
+    /// addresses, routes and DNS settings. The plugin `firewall` takes the first interface for the
+    /// bridge.
     pub(super) fn into_result(
         self,
         request: &Request,
@@ -150,7 +153,8 @@ impl ContainerSettings {
         result
     }
 
-    /// The result's DNS settings. The container's settings override the network's, and the servers default to heddle's gateways.
+    /// The result's DNS settings. The container's settings override the network's, and the servers
+    /// default to heddle's gateways.
     fn dns_settings(&self, request: &Request) -> Map<String, Value> {
         let mut dns = self.dns.clone();
         dns.extend(request.config.dns.clone());

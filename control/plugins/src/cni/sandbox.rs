@@ -23,7 +23,8 @@ impl Sandbox {
         Self { netns, device, netlink: RefCell::default() }
     }
 
-    /// Runs `work` on the container's device, with a netlink socket in its namespace. Returns `None` if the device does not exist.
+    /// Runs `work` on the container's device, with a netlink socket in its namespace. Returns
+    /// `None` if the device does not exist.
     pub(super) fn with_device<R>(
         &self,
         work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error>,
@@ -44,7 +45,8 @@ impl Sandbox {
         link.map(|link| work(netlink, &link)).transpose().map_err(io_error)
     }
 
-    /// Whether a namespace is gone, or has no device of an endpoint. The alias of that device ends with the endpoint's name.
+    /// Whether a namespace is gone, or has no device of an endpoint. The alias of that device ends
+    /// with the endpoint's name.
     pub(super) fn lacks_endpoint(netns: &str, endpoint: &str) -> bool {
         match Netns::open(netns).and_then(|netns| netns.run(|| Netlink::open()?.links())) {
             Ok(Ok(links)) => !links

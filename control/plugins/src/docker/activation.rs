@@ -1,5 +1,6 @@
-//! Finds out, without connecting, whether a connection to the engine's socket would start the engine. `docker.socket` goes on listening
-//! after `systemctl stop docker`, and also while the engine is still shutting down.
+//! Finds out, without connecting, whether a connection to the engine's socket would start the
+//! engine. `docker.socket` goes on listening after `systemctl stop docker`, and also while the
+//! engine is still shutting down.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// What is known of each socket. All clients of an engine share it, since a search reads every process's name.
+/// What is known of each socket. All clients of an engine share it, since a search reads every
+/// process's name.
 static LISTENERS: Mutex<BTreeMap<PathBuf, Listener>> = Mutex::new(BTreeMap::new());
 
 struct Listener {

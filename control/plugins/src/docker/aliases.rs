@@ -1,5 +1,6 @@
-//! Gives each endpoint the names of its container as aliases, its labels as selectors, and its description for access rules.
-//! Docker does not pass them to a driver, so they come from the engine's events.
+//! Gives each endpoint the names of its container as aliases, its labels as selectors, and its
+//! description for access rules. Docker does not pass them to a driver, so they come from the
+//! engine's events.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -27,7 +28,8 @@ pub async fn container_names(socket: &Path) -> HashMap<String, String> {
     let containers = with_timeout(Duration::from_secs(3), engine.containers(&filters)).await;
     let mut names = HashMap::new();
     for container in containers.unwrap_or_default() {
-        // A container's names that contain a further slash, such as `/web/db`, are legacy links and are skipped.
+        // A container's names that contain a further slash, such as `/web/db`, are legacy links and
+        // are skipped.
         let aliases = container.names.iter().map(|name| name.trim_start_matches('/'));
         let Some(name) = aliases.min_by_key(|name| name.contains('/')) else { continue };
         let endpoints = container.network_settings.networks.values();
@@ -39,7 +41,8 @@ pub async fn container_names(socket: &Path) -> HashMap<String, String> {
 /// Describes the containers of some networks to the daemon.
 pub(super) struct Describer<'a> {
     engine: &'a Engine,
-    /// The driver of local networks; `None` for those of a swarm, whose names the engine serves on all hosts.
+    /// The driver of local networks; `None` for those of a swarm, whose names the engine serves on
+    /// all hosts.
     driver: Option<&'a Driver>,
     client: &'a AsyncClient,
     /// Whether each swarm network of another driver is the ingress network, by ID.
@@ -57,7 +60,8 @@ impl<'a> Describer<'a> {
         Self { engine, driver, client, is_ingress: HashMap::new() }
     }
 
-    /// Describes all containers, and then each one that is connected or renamed, until the engine ends the stream.
+    /// Describes all containers, and then each one that is connected or renamed, until the engine
+    /// ends the stream.
     pub(super) async fn run(mut self) -> Result<(), SyncError> {
         let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
         let mut events = self.engine.events(&filters).await?;
@@ -182,7 +186,8 @@ impl<'a> Describer<'a> {
                 description.swarm_networks.push(name.clone());
             }
         }
-        // The engine does not list the gateway bridge among a container's networks. Only an overlay makes it add that.
+        // The engine does not list the gateway bridge among a container's networks. Only an overlay
+        // makes it add that.
         if foreign.iter().any(|(_, endpoint)| endpoint.network.len() == SWARM_ID_LEN) {
             let path = format!("/networks/{GATEWAY_BRIDGE}?scope=local");
             let endpoint = match self.engine.get_json::<NetworkEndpoints>(&path).await {

@@ -1,5 +1,6 @@
-//! Why the plugin could not allocate a swarm network. Docker reports that only in the log of the swarm's leader, so the plugin keeps
-//! one file for each such network in its state directory, where `heddle doctor` finds it.
+//! Why the plugin could not allocate a swarm network. Docker reports that only in the log of the
+//! swarm's leader, so the plugin keeps one file for each such network in its state directory, where
+//! `heddle doctor` finds it.
 
 use std::path::Path;
 use std::{fs, io};
@@ -9,7 +10,8 @@ use base::files::write_private;
 use super::driver::object_name;
 
 const DIRECTORY: &str = "allocation-errors";
-/// Docker does not tell the plugin when a network that was never allocated is removed, so the oldest files are deleted beyond this.
+/// Docker does not tell the plugin when a network that was never allocated is removed, so the
+/// oldest files are deleted beyond this.
 const MAX_FILES: usize = 256;
 
 /// Records the error of the latest allocation of the network `id`, or that it has succeeded.

@@ -1,7 +1,7 @@
 //! Decrypts a swarm manager's key, which the swarm's autolock keeps encrypted on disk.
 //!
-//! The engine of an unlocked manager returns the unlock key, as for `docker swarm unlock-key`. Neither
-//! that key nor the decrypted one is stored.
+//! The engine of an unlocked manager returns the unlock key, as for `docker swarm unlock-key`.
+//! Neither that key nor the decrypted one is stored.
 
 use std::num::NonZeroU32;
 
@@ -31,8 +31,9 @@ struct EncryptedKey {
 }
 
 impl UnlockKey {
-    /// Decrypts a private key in PEM format without headers. Returns `None` if the unlock key is wrong, or if the encryption is not the one
-    /// that swarm uses: PBKDF2 with HMAC-SHA-1, and AES-256-CBC.
+    /// Decrypts a private key in PEM format without headers. Returns `None` if the unlock key is
+    /// wrong, or if the encryption is not the one that swarm uses: PBKDF2 with HMAC-SHA-1, and
+    /// AES-256-CBC.
     pub(super) fn decrypt(&self, pem: &str) -> Option<PrivateKeyDer<'static>> {
         let password = BASE64_STANDARD_NO_PAD.decode(self.text.strip_prefix(UNLOCK_KEY_PREFIX)?);
         let password = Zeroizing::new(password.ok()?);
@@ -67,7 +68,8 @@ impl EncryptedKey {
     }
 }
 
-/// Reads the parameters of an ASN.1 `AlgorithmIdentifier`. The algorithm is not checked: an unexpected one makes decryption fail later.
+/// Reads the parameters of an ASN.1 `AlgorithmIdentifier`. The algorithm is not checked: an
+/// unexpected one makes decryption fail later.
 fn read_parameters<T>(
     reader: BERReader<'_, '_>,
     read: impl FnOnce(BERReader<'_, '_>) -> ASN1Result<T>,
@@ -82,7 +84,8 @@ fn read_parameters<T>(
 mod tests {
     use super::*;
 
-    /// A key made only for this test, with `openssl pkcs8 -topk8 -v2 aes-256-cbc -v2prf hmacWithSHA1`.
+    /// A key made only for this test, with
+    /// `openssl pkcs8 -topk8 -v2 aes-256-cbc -v2prf hmacWithSHA1`.
     const KEY: &str = "\
         MIHeMEkGCSqGSIb3DQEFDTA8MBsGCSqGSIb3DQEFDDAOBAhIBD7w2rJzgwICCAAw\
         HQYJYIZIAWUDBAEqBBDBe5vbyLi7t7twPXzJAVAhBIGQqUyQt04VRJLuXtJYLWcZ\

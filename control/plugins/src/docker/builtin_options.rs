@@ -1,4 +1,5 @@
-//! Translates the options of Docker's bridge, macvlan, ipvlan and overlay drivers into heddle's network options.
+//! Translates the options of Docker's bridge, macvlan, ipvlan and overlay drivers into heddle's
+//! network options.
 
 use super::options::OptionError;
 
@@ -9,12 +10,13 @@ pub(super) const INHIBIT_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4"
 /// The options that the engine itself applies, with any driver.
 pub(super) const ENGINE_OPTIONS: [&str; 2] =
     ["com.docker.network.advertise_addr_nmsgs", "com.docker.network.advertise_addr_ms"];
-/// Docker's options that enable IPv4 and IPv6. Recent engines handle them by allocating subnets; older ones pass them to the driver.
+/// Docker's options that enable IPv4 and IPv6. Recent engines handle them by allocating subnets;
+/// older ones pass them to the driver.
 pub(super) const IP_VERSION_OPTIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
 
-/// Translates an option of Docker's built-in drivers into heddle's option and value. Other options are
-/// returned unchanged. `None` if the option selects heddle's default behaviour.
+/// Translates an option of Docker's built-in drivers into heddle's option and value. Other options
+/// are returned unchanged. `None` if the option selects heddle's default behaviour.
 pub(super) fn translate_option<'o>(
     key: &'o str,
     text: &'o str,

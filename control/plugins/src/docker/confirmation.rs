@@ -1,8 +1,9 @@
 //! Confirms each new network with the engine, which stores a network only after `CreateNetwork` and
 //! never tells a driver its name (moby, `Controller.NewNetwork`).
 //!
-//! A network that the engine has not stored, because it was killed in between, is removed. An overlay
-//! whose name, subnets and options are equal on several hosts becomes one network of the cluster.
+//! A network that the engine has not stored, because it was killed in between, is removed. An
+//! overlay whose name, subnets and options are equal on several hosts becomes one network of the
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,17 +19,21 @@ use super::engine_objects::NetworkDetails;
 use super::error::Result;
 use super::state::Entry;
 
-/// How long Docker Engine may take to list a new network. After that, the network is assumed to belong to another engine on this host.
+/// How long Docker Engine may take to list a new network. After that, the network is assumed to
+/// belong to another engine on this host.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout for asking Docker Engine about a network. A starting engine creates endpoints before it answers API requests.
+/// The timeout for asking Docker Engine about a network. A starting engine creates endpoints before
+/// it answers API requests.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The network settings that may differ between hosts that share a network: each Docker Engine picks a gateway from its own IP range.
+/// The network settings that may differ between hosts that share a network: each Docker Engine
+/// picks a gateway from its own IP range.
 const PER_HOST_KEYS: [&str; 3] = ["name", "gateway", "gateway6"];
 
 impl Driver {
-    /// Keeps asking Docker Engine whether it has stored each unconfirmed network, until the future is dropped.
+    /// Keeps asking Docker Engine whether it has stored each unconfirmed network, until the future
+    /// is dropped.
     pub(super) async fn confirm_networks(&self) {
         let mut retry_delay = MIN_RETRY_INTERVAL;
         loop {
@@ -45,8 +50,8 @@ impl Driver {
         }
     }
 
-    /// The settings from which other hosts can create the same overlay network. `None` if the network is
-    /// local to this host, or if the user chose its name or VNI.
+    /// The settings from which other hosts can create the same overlay network. `None` if the
+    /// network is local to this host, or if the user chose its name or VNI.
     pub(super) async fn shareable_keys(&self, id: &str, network: &Network) -> Result<Option<Keys>> {
         let is_shareable = network.driver == "overlay"
             && network.name == object_name(id)
@@ -55,8 +60,8 @@ impl Driver {
         Ok(is_shareable.then(|| network.keys.clone()))
     }
 
-    /// Prepares a possibly cluster-wide network for a new endpoint: confirms it with Docker Engine, and recreates it if another host has
-    /// removed it.
+    /// Prepares a possibly cluster-wide network for a new endpoint: confirms it with Docker Engine,
+    /// and recreates it if another host has removed it.
     pub(super) async fn prepare_network(&self, id: &str) -> Result<()> {
         if self.state.find(id).is_some_and(|entry| entry.shared_keys.is_some()) {
             self.confirm_network(id, true).await?;
@@ -67,14 +72,16 @@ impl Driver {
         }
     }
 
-    /// Checks whether Docker Engine has stored a new network, and accordingly keeps it, makes it cluster-wide or removes it. If the answer
-    /// is inconclusive, the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
+    /// Checks whether Docker Engine has stored a new network, and accordingly keeps it, makes it
+    /// cluster-wide or removes it. If the answer is inconclusive, the network stays unconfirmed,
+    /// unless an endpoint needs it now (`is_needed`).
     async fn confirm_network(&self, id: &str, is_needed: bool) -> Result<()> {
         let find_pending = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
         let Some(engine) = self.engine.get().filter(|_| find_pending().is_some()) else {
             return Ok(());
         };
-        // Read the age before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
+        // Read the age before the query: "not found" is conclusive only if the Docker Engine that
+        // created the network had exited by then.
         let age = self.creation_times.borrow().get(id).map(|time| time.elapsed());
         let lookup_result = with_timeout(QUERY_TIMEOUT, engine.network(id)).await;
         let _guard = self.network_lock.write().await;
@@ -92,8 +99,9 @@ impl Driver {
         self.warn_of_separate_networks(&entry.name).await
     }
 
-    /// Replaces a new overlay by a cluster-wide one, whose name every host derives from the Docker name and settings.
-    /// That requires `--ip-range`: without it, the hosts' Docker Engines would assign the same addresses.
+    /// Replaces a new overlay by a cluster-wide one, whose name every host derives from the Docker
+    /// name and settings. That requires `--ip-range`: without it, the hosts' Docker Engines would
+    /// assign the same addresses.
     async fn share_overlay(&self, entry: Entry, network: &NetworkDetails) -> Result<Entry> {
         let Some(mut keys) = entry.shared_keys.clone() else { return Ok(entry) };
         let local_network = self.api().await.network(&entry.name).await?.unwrap_or_default();
@@ -108,7 +116,8 @@ impl Driver {
         Ok(Entry { name, shared_keys: Some(keys), ..entry })
     }
 
-    /// Creates a network unless it exists. It is no error if another host creates it at the same time.
+    /// Creates a network unless it exists. It is no error if another host creates it at the same
+    /// time.
     async fn create_unless_present(&self, keys: &Keys) -> Result<()> {
         let api = self.api().await;
         let name = Network::from_keys(keys.clone())?.name;
@@ -133,7 +142,8 @@ impl Driver {
             return Ok(());
         }
         if has_endpoints {
-            // A network with endpoints is kept: it may belong to a second Docker Engine on this host.
+            // A network with endpoints is kept: it may belong to a second Docker Engine on this
+            // host.
             let entry = Entry { is_unconfirmed: false, shared_keys: None, ..entry };
             return Ok(self.state.write(id, Some(entry))?);
         }
@@ -168,7 +178,8 @@ impl Driver {
     }
 }
 
-/// The name that every host derives for a shared Docker network. The derivation must never change, or mixed versions would disagree.
+/// The name that every host derives for a shared Docker network. The derivation must never change,
+/// or mixed versions would disagree.
 fn shared_name(name: &str, keys: &Keys) -> String {
     let keys: BTreeMap<_, _> =
         keys.iter().filter(|(key, _)| !PER_HOST_KEYS.contains(&&***key)).collect();

@@ -1,4 +1,5 @@
-//! The Docker driver's state, the dispatch of plugin methods, and the creation and deletion of local networks.
+//! The Docker driver's state, the dispatch of plugin methods, and the creation and deletion of
+//! local networks.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,8 @@ use crate::network::prefer_offload;
 #[derive(Debug)]
 pub(super) struct Driver {
     client: AsyncClient,
-    /// The Docker Engine API client for looking up the names of networks and containers; unset if the engine's socket is unknown.
+    /// The Docker Engine API client for looking up the names of networks and containers; unset if
+    /// the engine's socket is unknown.
     pub(super) engine: OnceCell<Engine>,
     /// The process that has connected last.
     pub(super) engine_process: Cell<EngineProcess>,
@@ -37,10 +39,12 @@ pub(super) struct Driver {
     pub(super) cleanup_lock: Mutex<()>,
     /// The IDs of the networks that Docker Engine has created since it last started.
     pub(super) created_networks: RefCell<BTreeSet<String>>,
-    /// The creation time of each network that Docker Engine has not yet confirmed storing. Kept only while that engine stays connected.
+    /// The creation time of each network that Docker Engine has not yet confirmed storing. Kept
+    /// only while that engine stays connected.
     pub(super) creation_times: RefCell<BTreeMap<String, Instant>>,
     pub(super) network_created: Notify,
-    /// Read-locked while one of the [`NETWORK_METHODS`] runs, and write-locked while Docker Engine's confirmation of a network is applied.
+    /// Read-locked while one of the [`NETWORK_METHODS`] runs, and write-locked while Docker
+    /// Engine's confirmation of a network is applied.
     pub(super) network_lock: RwLock<()>,
     /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
     pub(super) ifnames: RefCell<BTreeMap<String, String>>,
@@ -55,7 +59,8 @@ const DAEMON_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The prefix of a device's name until Docker moves it into a container.
 pub(super) const DEVICE_PREFIX: &str = "hd";
 pub(super) const NAME_PREFIX: &str = "docker-";
-/// The plugin methods that Docker calls first, to activate the plugin. They must succeed even if the heddle daemon is down.
+/// The plugin methods that Docker calls first, to activate the plugin. They must succeed even if
+/// the heddle daemon is down.
 const HANDSHAKE_METHODS: [&str; 5] = [
     "Plugin.Activate",
     "NetworkDriver.DiscoverNew",
@@ -82,7 +87,8 @@ impl Driver {
             state,
             pools: Pools::default(),
             removal_lock: Mutex::default(),
-            // In swarm scope, start with a clean-up: a managed plugin starts only when Docker Engine has (re)started.
+            // In swarm scope, start with a clean-up: a managed plugin starts only when Docker
+            // Engine has (re)started.
             needs_orphan_cleanup: Cell::new(scope == Scope::Swarm),
             cleanup_lock: Mutex::default(),
             created_networks: RefCell::default(),
@@ -190,14 +196,15 @@ impl Driver {
                 self.update_direct_routing().await;
                 Ok(())
             }
-            // Docker retries a request whose reply was lost, so a network that already exists for this ID is not an error.
+            // Docker retries a request whose reply was lost, so a network that already exists for
+            // this ID is not an error.
             Some(_) if self.state.owner(&entry.name).as_ref() == Some(&request.network) => Ok(()),
             Some(_) => Err(DriverError::NetworkExists(network.name)),
         }
     }
 
-    /// Creates the heddle network for the Docker network `id`. The state file is written first, so that a crash leaves no untracked
-    /// network.
+    /// Creates the heddle network for the Docker network `id`. The state file is written first, so
+    /// that a crash leaves no untracked network.
     pub(super) async fn create_owned(&self, id: &str, entry: Entry, keys: &Keys) -> Result<()> {
         self.add_entry(id, entry)?;
         if let Err(error) = self.api().await.create_network(keys).await {
@@ -207,7 +214,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Writes the state file entry of a new Docker network, and marks it as unconfirmed if Docker Engine can be asked about it later.
+    /// Writes the state file entry of a new Docker network, and marks it as unconfirmed if Docker
+    /// Engine can be asked about it later.
     pub(super) fn add_entry(&self, id: &str, entry: Entry) -> Result<()> {
         let is_unconfirmed = self.engine.get().is_some();
         self.state.write(id, Some(Entry { is_unconfirmed, ..entry }))?;
@@ -227,7 +235,8 @@ impl Driver {
             return Ok(());
         };
         if is_owned || self.scope == Scope::Swarm {
-            // The network may still have endpoints, because Docker drops its own record of an endpoint that it failed to delete.
+            // The network may still have endpoints, because Docker drops its own record of an
+            // endpoint that it failed to delete.
             let network = self.api().await.network(&name).await?.unwrap_or_default();
             for endpoint in network.endpoints.iter().filter(|name| name.starts_with(NAME_PREFIX)) {
                 self.remove_endpoint(endpoint).await?;
@@ -260,7 +269,8 @@ impl Driver {
     }
 }
 
-/// The temporary name of an endpoint's device on the host, before Docker moves it into the container.
+/// The temporary name of an endpoint's device on the host, before Docker moves it into the
+/// container.
 pub(super) fn device_name(endpoint: &str) -> String {
     format!("{DEVICE_PREFIX}{}", endpoint.get(..SHORT_ID_LEN).unwrap_or(endpoint))
 }

@@ -29,7 +29,8 @@ impl Driver {
         self.restore_entry(&request.network, &nets)?;
         let entry = self.network_entry(request)?;
         if self.scope == Scope::Swarm && !address_v6.is_empty() {
-            // In a network without an IPv6 subnet, the address is from a prefix that only this engine knows.
+            // In a network without an IPv6 subnet, the address is from a prefix that only this
+            // engine knows.
             let subnets = self.api().await.network(&entry.name).await?.unwrap_or_default().subnets;
             let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
             nets.retain(|net| has_ipv6 || net.addr().is_ipv4());
@@ -56,7 +57,8 @@ impl Driver {
         if let Some(ifname) = ifname::requested_name(request) {
             self.ifnames.borrow_mut().insert(name, ifname);
         }
-        // Return the MAC address only if Docker did not supply one: Docker rejects a reply that repeats a value from its request.
+        // Return the MAC address only if Docker did not supply one: Docker rejects a reply that
+        // repeats a value from its request.
         let mac_address = endpoint.mac.filter(|_| mac_address.is_empty());
         Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
     }
@@ -79,8 +81,9 @@ impl Driver {
         Ok(keys)
     }
 
-    /// Creates an endpoint. On failure, removes stale Docker endpoints that hold one of its addresses, and retries. An endpoint is stale if
-    /// it is in no container, or if this Docker Engine is the network's only address allocator.
+    /// Creates an endpoint. On failure, removes stale Docker endpoints that hold one of its
+    /// addresses, and retries. An endpoint is stale if it is in no container, or if this Docker
+    /// Engine is the network's only address allocator.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
@@ -131,7 +134,8 @@ impl Driver {
             self.network_entry(request)?;
         let network = self.api().await.network(&name).await?;
         let network = network.ok_or(DriverError::NetworkGone(name))?;
-        // Records the container's namespace, so that a restarted daemon finds the device. The namespace may not exist yet.
+        // Records the container's namespace, so that a restarted daemon finds the device. The
+        // namespace may not exist yet.
         let name = object_name(&request.endpoint);
         let has_cluster_dns = self.is_in_daemon.get() && network.driver == "overlay";
         let status =
@@ -143,7 +147,8 @@ impl Driver {
         if opens_routed_ports {
             self.open_routed_ports(request, &network).await?;
         }
-        // The engine attaches a container without a gateway to `docker_gwbridge`, and publishes its ports there.
+        // The engine attaches a container without a gateway to `docker_gwbridge`, and publishes its
+        // ports there.
         let uses_gwbridge = options::has_docker_ports(&network) && !request.bindings().is_empty();
         let mut next_hops = network.next_hops();
         // The network has the routers of only one subnet of each IP version.
@@ -153,7 +158,8 @@ impl Driver {
                 && !uses_gwbridge
                 && endpoint.address.iter().any(|net| net.contains(hop))
         });
-        // As on Docker's overlay, a container reaches all IPv4 subnets of a swarm network, whatever its default route is.
+        // As on Docker's overlay, a container reaches all IPv4 subnets of a swarm network, whatever
+        // its default route is.
         let is_other_subnet = |subnet: &&IpNet| {
             subnet.addr().is_ipv4()
                 && !endpoint.address.iter().any(|net| subnet.contains(&net.addr()))

@@ -1,5 +1,5 @@
-//! Client for the Docker Engine API. The engine holds locks while it waits for the plugin, so a handler
-//! may call only [`Engine::network`], with a timeout.
+//! Client for the Docker Engine API. The engine holds locks while it waits for the plugin, so a
+//! handler may call only [`Engine::network`], with a timeout.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -58,12 +58,14 @@ pub(super) struct Events {
     buffer: Vec<u8>,
 }
 
-/// The newest API version whose objects heddle is tested with. An engine that refuses it is asked in its own.
+/// The newest API version whose objects heddle is tested with. An engine that refuses it is asked
+/// in its own.
 const API_VERSION: &str = "1.51";
 const PING_PATH: &str = "/_ping";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded plugin before it responds.
+/// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded
+/// plugin before it responds.
 const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {
@@ -84,7 +86,8 @@ impl Engine {
         self.list("/containers/json", filters).await
     }
 
-    /// Looks up a network in Docker's network list. Inspecting the network instead would make Docker call back into its driver.
+    /// Looks up a network in Docker's network list. Inspecting the network instead would make
+    /// Docker call back into its driver.
     pub(super) async fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
         Ok(self.get_json::<Vec<_>>(&with_filters("/networks", &json!({ "id": [id] }))).await?.pop())
     }
@@ -99,8 +102,8 @@ impl Engine {
         Ok(Events { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// The node's swarm state, from the `Swarm` header of `/_ping`. Engines before version 23 lack the
-    /// header, and are asked for `/info`, which is slow because it runs several programs.
+    /// The node's swarm state, from the `Swarm` header of `/_ping`. Engines before version 23 lack
+    /// the header, and are asked for `/info`, which is slow because it runs several programs.
     pub(super) async fn node_state(&self) -> Result<NodeState> {
         let ping = self.get(PING_PATH).await?;
         Ok(match ping.headers().get("swarm") {
@@ -109,7 +112,8 @@ impl Engine {
         })
     }
 
-    /// The engine's process. With socket activation, the socket's peer is systemd, and the PID file beside it names the engine.
+    /// The engine's process. With socket activation, the socket's peer is systemd, and the PID file
+    /// beside it names the engine.
     pub(super) async fn process(&self) -> EngineProcess {
         let peer =
             self.connect().await.map(|stream| EngineProcess::of(&stream)).unwrap_or_default();
@@ -199,8 +203,8 @@ impl Engine {
 }
 
 impl Events {
-    /// Waits for data, and returns the events that are now complete; `None` at the end of the stream. Malformed events are skipped. This
-    /// method is cancel-safe.
+    /// Waits for data, and returns the events that are now complete; `None` at the end of the
+    /// stream. Malformed events are skipped. This method is cancel-safe.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Event>>> {
         let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
         self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());

@@ -143,7 +143,8 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// The name of heddle's network; `None` if the network has another driver, or is not allocated yet.
+    /// The name of heddle's network; `None` if the network has another driver, or is not allocated
+    /// yet.
     pub(super) fn heddle_name(&self) -> Option<&String> {
         self.options.as_ref()?.name.as_ref().filter(|_| self.driver != "overlay")
     }
@@ -229,7 +230,8 @@ pub(super) struct ContainerEndpoint {
     pub(super) id: String,
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
-    /// The endpoint's DNS aliases. Docker reports them when a container is inspected, but not in the list of containers.
+    /// The endpoint's DNS aliases. Docker reports them when a container is inspected, but not in
+    /// the list of containers.
     pub(super) aliases: Option<Vec<String>>,
     pub(super) mac_address: String,
     pub(super) driver_opts: Option<BTreeMap<String, String>>,

@@ -1,4 +1,5 @@
-//! The process of the engine that calls the plugin. It is the only source for the flags that the engine's API does not report.
+//! The process of the engine that calls the plugin. It is the only source for the flags that the
+//! engine's API does not report.
 
 use std::fs;
 
@@ -56,7 +57,8 @@ impl EngineProcess {
         self.arguments().is_some()
     }
 
-    /// The engine's settings for direct routing, from its flags and its configuration file, as keys of `[[network]]`.
+    /// The engine's settings for direct routing, from its flags and its configuration file, as keys
+    /// of `[[network]]`.
     fn routing_keys(self) -> Option<Keys> {
         let arguments = self.arguments()?;
         let config = self.config(&arguments);

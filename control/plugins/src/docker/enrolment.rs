@@ -1,5 +1,6 @@
 //! Passes heddle's join token from a swarm manager to another node, over TLS that both authenticate
-//! with their swarm certificates. A swarm manager also says which member of the cluster it is, and where.
+//! with their swarm certificates. A swarm manager also says which member of the cluster it is, and
+//! where.
 //!
 //! The node sends a [`Request`] as one line of JSON, and the manager replies with one line.
 
@@ -39,13 +40,15 @@ const MAX_LINE_BYTES: u64 = 4096;
 enum Request {
     /// Asks for an [`Invitation`] to the cluster for the swarm node with this ID.
     Invite(String),
-    /// Asks for the current cluster address of the heddle daemon on the swarm manager. The field tells it from the next request.
+    /// Asks for the current cluster address of the heddle daemon on the swarm manager. The field
+    /// tells it from the next request.
     Locate { locate: bool },
     /// Asks for the certificate fingerprint of the heddle daemon on the swarm manager.
     Identify {},
 }
 
-/// The token and address for joining the cluster. It has no `Debug`, so that the token is never logged.
+/// The token and address for joining the cluster. It has no `Debug`, so that the token is never
+/// logged.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Invitation {
     pub(super) token: String,
@@ -109,7 +112,8 @@ impl Credentials {
         for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
             root_store.add(root?)?;
         }
-        // Strip the PEM headers, in which Docker stores swarm metadata, because rustls cannot parse them.
+        // Strip the PEM headers, in which Docker stores swarm metadata, because rustls cannot parse
+        // them.
         let key = key.lines().filter(|line| !line.contains(':')).collect::<Vec<_>>().join("\n");
         Ok(Self {
             roots: Arc::new(root_store),
@@ -121,7 +125,8 @@ impl Credentials {
         })
     }
 
-    /// Requests a cluster join token for the swarm node with the ID `node` from the swarm manager at `manager`.
+    /// Requests a cluster join token for the swarm node with the ID `node` from the swarm manager
+    /// at `manager`.
     pub(super) async fn request_invite(&self, manager: IpAddr, node: &str) -> Result<Invitation> {
         self.call(manager, &Request::Invite(node.to_owned())).await
     }
@@ -156,7 +161,8 @@ impl Credentials {
         receive::<Result<T, String>>(&mut stream).await?.map_err(EnrolmentError::Refused)
     }
 
-    /// Answers one enrolment connection over TLS. `invite` is called with the authenticated node ID, and returns the join token.
+    /// Answers one enrolment connection over TLS. `invite` is called with the authenticated node
+    /// ID, and returns the join token.
     pub(super) async fn respond(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -190,7 +196,8 @@ impl Credentials {
     }
 }
 
-/// Whether the certificate was issued to the swarm node with the ID `node`. Swarm certificates carry that ID as a DNS name.
+/// Whether the certificate was issued to the swarm node with the ID `node`. Swarm certificates
+/// carry that ID as a DNS name.
 fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     let cert_and_name =
         ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
@@ -244,7 +251,8 @@ mod tests {
         tokio::join!(response, client.send_request(client_end, &request)).1.ok()
     }
 
-    /// Requests a join token for the node ID `claimed`. The test server returns the authenticated node ID as the token.
+    /// Requests a join token for the node ID `claimed`. The test server returns the authenticated
+    /// node ID as the token.
     async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
         let invitation = run_rpc(server, client, Request::Invite(claimed.to_owned())).await;
         invitation.map(|invitation: Invitation| invitation.token)

@@ -1,5 +1,6 @@
-//! Swarm services that are owned by the first host that creates them, instead of by the cluster. This mode is
-//! used outside a cluster, and while any member does not support version 2 of the cluster protocol.
+//! Swarm services that are owned by the first host that creates them, instead of by the cluster.
+//! This mode is used outside a cluster, and while any member does not support version 2 of the
+//! cluster protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -47,7 +48,8 @@ impl HostServices {
 
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
         if self.last_resync.elapsed() > RESYNC_INTERVAL {
-            // Apply all services again periodically, because a user may have changed or removed one.
+            // Apply all services again periodically, because a user may have changed or removed
+            // one.
             self.applied_since_resync.clear();
             self.last_resync = Instant::now();
         }
@@ -64,7 +66,8 @@ impl HostServices {
         failures
     }
 
-    /// Deletes this host's services for which `is_obsolete` is true. A service that the cluster now owns is only forgotten.
+    /// Deletes this host's services for which `is_obsolete` is true. A service that the cluster now
+    /// owns is only forgotten.
     pub(super) async fn delete_obsolete(&mut self, is_obsolete: impl Fn(&str) -> bool) -> Failures {
         let mut failures = Failures::new();
         for (name, _) in self.state.entries_with_prefix("") {
@@ -84,8 +87,9 @@ impl HostServices {
         self.forget_service(name)
     }
 
-    /// Adds new backends in the draining state first, and waits for that to reach all hosts. Otherwise a backend's host
-    /// could receive connections from other hosts before it knows the backend, and refuse them.
+    /// Adds new backends in the draining state first, and waits for that to reach all hosts.
+    /// Otherwise a backend's host could receive connections from other hosts before it knows the
+    /// backend, and refuse them.
     async fn announce_backends(&mut self, desired: &Services) {
         let mut has_announced = false;
         for (name, service) in desired {
@@ -120,7 +124,8 @@ impl HostServices {
                 self.client.update_service(spec, &owned_keys).await?;
             }
             None => {
-                // Write the state file before creating the service, so that a crash leaves no service without an owner.
+                // Write the state file before creating the service, so that a crash leaves no
+                // service without an owner.
                 self.state.write(name, Some(Entry::owned(&spec.network)))?;
                 if let Err(error) = self.client.create_service(spec).await {
                     self.state.write(name, None)?;
@@ -134,7 +139,8 @@ impl HostServices {
     }
 }
 
-/// A copy of `new` in which the backends that are not in `old` are draining; `None` if no backend was added.
+/// A copy of `new` in which the backends that are not in `old` are draining; `None` if no backend
+/// was added.
 fn with_new_backends_draining(old: &SwarmService, new: &SwarmService) -> Option<SwarmService> {
     let drain_if_new = |backend: &BackendSpec| match backend {
         BackendSpec::Address { address, .. } if !old.spec.backends.contains(backend) => {

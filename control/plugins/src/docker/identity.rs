@@ -1,7 +1,9 @@
-//! Decides which names and labels a container has. They come from its operator or orchestrator, never from its image.
+//! Decides which names and labels a container has. They come from its operator or orchestrator,
+//! never from its image.
 //!
-//! Docker Engine merges an image's labels into the container's, and does not record their source. A label that equals the image's
-//! therefore counts only if a network alias or an orchestrator confirms it.
+//! Docker Engine merges an image's labels into the container's, and does not record their source. A
+//! label that equals the image's therefore counts only if a network alias or an orchestrator
+//! confirms it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +18,8 @@ pub(super) type Labels = BTreeMap<String, String>;
 /// The names and labels of a container in one network.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// The DNS names, starting with the container's name. Names that heddle does not allow are left out.
+    /// The DNS names, starting with the container's name. Names that heddle does not allow are left
+    /// out.
     pub(super) aliases: Vec<String>,
     pub(super) selectors: Vec<String>,
 }
@@ -25,7 +28,8 @@ pub(super) struct Identity {
 #[derive(Clone, Copy)]
 pub(super) enum Evidence<'a> {
     ImageLabels(&'a Labels),
-    /// The image is gone, so only the selectors that the endpoint already has are known to be the container's own.
+    /// The image is gone, so only the selectors that the endpoint already has are known to be the
+    /// container's own.
     EarlierSelectors(&'a [String]),
 }
 
@@ -77,7 +81,8 @@ impl Identity {
     }
 }
 
-/// The names by which access rules select a container. `None` if it claims a project, and nothing can confirm or refute that.
+/// The names by which access rules select a container. `None` if it claims a project, and nothing
+/// can confirm or refute that.
 pub(super) fn names(
     container: &ContainerDetails,
     evidence: Evidence<'_>,
@@ -88,14 +93,16 @@ pub(super) fn names(
     let lacks_image = matches!(evidence, Evidence::EarlierSelectors(_));
     let mut names = ContainerNames::default();
     names.name = container.name.trim_start_matches('/').to_owned();
-    // An image cannot choose its container's name, which the orchestrators derive from these labels.
+    // An image cannot choose its container's name, which the orchestrators derive from these
+    // labels.
     let has_task_name = label(SWARM_TASK).is_some_and(|id| {
         id.len() == super::tasks::ID_LEN && names.name.ends_with(&format!(".{id}"))
     });
     if let Some(service) = label(SWARM_SERVICE).filter(|_| has_task_name) {
         let in_stack = label(STACK)
             .and_then(|stack| Some((stack, service.strip_prefix(stack)?.strip_prefix('_')?)));
-        // A stack overrides its image's label, so an image can claim one only for a service outside any stack.
+        // A stack overrides its image's label, so an image can claim one only for a service outside
+        // any stack.
         let in_stack = in_stack.filter(|(_, name)| !name.is_empty());
         names.project = in_stack.map(|(stack, _)| stack.clone());
         names.service = Some(in_stack.map_or(service.as_str(), |(_, name)| name).to_owned());
@@ -136,8 +143,9 @@ impl LabelSources<'_> {
         setters.any(|program| program.markers.iter().any(|marker| self.is_own(marker)))
     }
 
-    /// Whether this is a container of `compose run` without `--use-aliases`. It has the labels and driver options of its Compose service,
-    /// but must not get that service's clients. If the image is gone, the label is believed, since it can only exclude.
+    /// Whether this is a container of `compose run` without `--use-aliases`. It has the labels and
+    /// driver options of its Compose service, but must not get that service's clients. If the image
+    /// is gone, the label is believed, since it can only exclude.
     fn is_one_off(&self, network_aliases: &[&str]) -> bool {
         let label = |key| self.labels.get(key).map(String::as_str);
         label(COMPOSE_ONE_OFF) == Some("True")
@@ -168,8 +176,9 @@ const STACK: &str = "com.docker.stack.namespace";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
-/// Compose writes its project, service and version into the images that it builds, and `docker commit` copies every label. A marker
-/// differs from the image's even then: it is the image's own digest, a hash of the configuration, or a random ID.
+/// Compose writes its project, service and version into the images that it builds, and
+/// `docker commit` copies every label. A marker differs from the image's even then: it is the
+/// image's own digest, a hash of the configuration, or a random ID.
 const ORCHESTRATORS: [Orchestrator; 2] = [
     Orchestrator {
         markers: &[

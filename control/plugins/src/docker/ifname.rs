@@ -1,7 +1,7 @@
 //! The name of a container's device: Docker's `endpoint.ifname`, or `interface_name` in Compose.
 //!
-//! Engine 28 ignores `DstName` in a plugin's reply to `Join` (moby/moby#52865), and appends the first
-//! free number to `DstPrefix`. A name that ends in 0 can be expressed in both ways.
+//! Engine 28 ignores `DstName` in a plugin's reply to `Join` (moby/moby#52865), and appends the
+//! first free number to `DstPrefix`. A name that ends in 0 can be expressed in both ways.
 
 use super::driver::device_name;
 use super::message::EndpointRequest;
@@ -9,7 +9,8 @@ use super::reply::InterfaceName;
 
 const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 
-/// The device name in a `CreateEndpoint` request, if any. Logs a warning if Docker may not apply that name.
+/// The device name in a `CreateEndpoint` request, if any. Logs a warning if Docker may not apply
+/// that name.
 pub(super) fn requested_name(request: &EndpointRequest) -> Option<String> {
     let name = request.options.as_ref()?.others.get(IFNAME_OPTION)?.as_str()?;
     if !config::is_device(name) {
@@ -25,7 +26,8 @@ pub(super) fn requested_name(request: &EndpointRequest) -> Option<String> {
     Some(name.to_owned())
 }
 
-/// The interface names for the reply to `Join`. `prefix` is the network's prefix for the names of containers' devices.
+/// The interface names for the reply to `Join`. `prefix` is the network's prefix for the names of
+/// containers' devices.
 pub(super) fn reply(endpoint: &str, name: Option<String>, prefix: Option<&str>) -> InterfaceName {
     let dst_prefix = name.as_deref().and_then(prefix_of).or(prefix).unwrap_or("eth").to_owned();
     InterfaceName { src_name: device_name(endpoint), dst_prefix, dst_name: name }

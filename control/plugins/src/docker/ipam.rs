@@ -1,4 +1,5 @@
-//! Docker's `IpamDriver` methods. heddle allocates the addresses, so that engines on several hosts can share a network.
+//! Docker's `IpamDriver` methods. heddle allocates the addresses, so that engines on several hosts
+//! can share a network.
 //!
 //! Docker requests an address before it names the endpoint. Until then a reservation, an endpoint
 //! without a device, holds the address.
@@ -22,25 +23,28 @@ use super::reply::{Address, Empty, Pool};
 use super::state::{Entry, pool_key};
 use crate::network::{check_matches, prefer_offload};
 
-/// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If they
-/// were equal, Engine 27 and newer would not check pools against the host's routes.
+/// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If
+/// they were equal, Engine 27 and newer would not check pools against the host's routes.
 pub(super) const ADDRESS_SPACES: [&str; 2] = ["heddle", "heddle-global"];
 const RESERVATION_PREFIX: &str = "docker-holds-";
 const POOL_ID_SEPARATOR: char = ' ';
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 
-/// Address pools and addresses that the IPAM driver has allocated to Docker, but that no network or endpoint uses yet.
+/// Address pools and addresses that the IPAM driver has allocated to Docker, but that no network or
+/// endpoint uses yet.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
-    /// The name of the placeholder endpoint that reserves each allocated address, by network name and address.
+    /// The name of the placeholder endpoint that reserves each allocated address, by network name
+    /// and address.
     pub(super) reservations: RefCell<BTreeMap<(String, IpAddr), String>>,
     /// The pools whose Docker networks do not exist yet, each with its network's name.
     pub(super) pending_pools: RefCell<BTreeSet<(String, IpNet)>>,
 }
 
 impl Pools {
-    /// Whether a pool of this heddle network was allocated to Docker, and Docker's `CreateNetwork` for it has not arrived yet.
+    /// Whether a pool of this heddle network was allocated to Docker, and Docker's `CreateNetwork`
+    /// for it has not arrived yet.
     pub(super) fn has_pending_pool(&self, network: &str) -> bool {
         self.pending_pools.borrow().iter().any(|(name, _)| name == network)
     }
@@ -75,7 +79,8 @@ impl Driver {
         result
     }
 
-    /// Creates the heddle network for a `RequestPool`; it is deleted on `ReleasePool`. If another host creates it first, that one is used.
+    /// Creates the heddle network for a `RequestPool`; it is deleted on `ReleasePool`. If another
+    /// host creates it first, that one is used.
     async fn create_pool_network(
         &self,
         name: &str,
@@ -112,7 +117,8 @@ impl Driver {
         if !request.sub_pool.is_empty() {
             parse_one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
-        // Fail if Docker asks again without naming a subnet: it repeats the request for ever while the pool overlaps a route of the host.
+        // Fail if Docker asks again without naming a subnet: it repeats the request for ever while
+        // the pool overlaps a route of the host.
         if !self.pools.pending_pools.borrow_mut().insert((name.to_owned(), pool))
             && request.pool.is_empty()
         {
@@ -142,7 +148,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Maps a new Docker network to the existing heddle network from which Docker received the subnet `pool`.
+    /// Maps a new Docker network to the existing heddle network from which Docker received the
+    /// subnet `pool`.
     pub(super) async fn adopt_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
         if let Some((option, _)) = options::network_options(request).next() {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
@@ -165,8 +172,8 @@ impl Driver {
             return Err(DriverError::NotInternal(name));
         }
         if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
-            // Drops the entries left by a previous Docker Engine. An entry that is still in use is restored
-            // when its next endpoint is created.
+            // Drops the entries left by a previous Docker Engine. An entry that is still in use is
+            // restored when its next endpoint is created.
             let docker_ids = self.state.docker_ids_using(&name);
             let mut stale_ids = docker_ids.iter().filter(|id| self.is_from_previous_engine(id));
             stale_ids.try_for_each(|id| self.state.write(id, None))?;
@@ -188,7 +195,8 @@ impl Driver {
         }
         let is_new = self.state.docker_ids_using(network).is_empty();
         if is_new && self.pools.pending_pools.borrow().contains(&(network.to_owned(), pool)) {
-            // An address request before `CreateNetwork` is for an `--aux-address`, which must be one of the network's reserved addresses.
+            // An address request before `CreateNetwork` is for an `--aux-address`, which must be
+            // one of the network's reserved addresses.
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             let reserved: Vec<_> = existing.reserved.values().copied().collect();
             return reply_with(parse_one_of(&existing, "reserved", &reserved, &request.address)?);
@@ -203,7 +211,8 @@ impl Driver {
             ..EndpointSpec::default()
         };
         let endpoint = self.api().await.create_endpoint(&spec).await?;
-        // Match by IP version only: Docker requests an address from its first subnet even if only another subnet has free addresses.
+        // Match by IP version only: Docker requests an address from its first subnet even if only
+        // another subnet has free addresses.
         let is_same_family = |address: &IpNet| address.addr().is_ipv4() == pool.addr().is_ipv4();
         let Some(address) = endpoint.address.into_iter().find(is_same_family) else {
             self.api().await.delete_endpoint(&reservation).await?;
@@ -230,7 +239,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes the address reservations left by a previous plugin process. Docker explicitly requests the addresses that it still needs.
+    /// Removes the address reservations left by a previous plugin process. Docker explicitly
+    /// requests the addresses that it still needs.
     pub(super) async fn release_stale_reservations(&self) -> Result<()> {
         let is_stale = |name: &String| {
             name.starts_with(RESERVATION_PREFIX)
@@ -243,7 +253,8 @@ impl Driver {
     }
 }
 
-/// The gateway address for a pool: `requested`, which must be a next hop of the network, or the first next hop if `requested` is empty.
+/// The gateway address for a pool: `requested`, which must be a next hop of the network, or the
+/// first next hop if `requested` is empty.
 fn pool_gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
     let mut gateways = network.next_hops();
     gateways.retain(|hop| pool.contains(hop));
@@ -262,7 +273,8 @@ fn pool_gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAdd
     }
 }
 
-/// Parses `requested`, and fails unless it is one of `values`, the network's values of the setting `key`.
+/// Parses `requested`, and fails unless it is one of `values`, the network's values of the setting
+/// `key`.
 fn parse_one_of<T: FromStr + PartialEq + Serialize>(
     network: &Network,
     key: &'static str,

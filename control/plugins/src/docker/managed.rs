@@ -1,7 +1,8 @@
 //! Packages this program as a managed Docker plugin, which swarm mode requires.
 //!
-//! The plugin forwards no packets; the host's daemon does, whatever happens to the plugin. Docker 20.10
-//! does not start if the plugin of one of its networks fails to, so nothing is mounted that may be missing.
+//! The plugin forwards no packets; the host's daemon does, whatever happens to the plugin. Docker
+//! 20.10 does not start if the plugin of one of its networks fails to, so nothing is mounted that
+//! may be missing.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -14,12 +15,14 @@ use serde_json::{Value, json};
 /// The name of the plugin's socket, in a directory shared with Docker.
 const SOCKET_NAME: &str = "heddle.sock";
 const PROGRAM_NAME: &str = "heddle";
-/// The host directories that are mounted into the plugin, to provide the executable's shared libraries.
+/// The host directories that are mounted into the plugin, to provide the executable's shared
+/// libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
 
-/// The environment variable that makes the plugin wait until its host has joined the cluster. It is set if `host.swarm_setup` installs it.
+/// The environment variable that makes the plugin wait until its host has joined the cluster. It is
+/// set if `host.swarm_setup` installs it.
 pub(super) const EXPECT_CLUSTER_VAR: &str = "HEDDLE_CLUSTER_EXPECTED";
 
 /// Creates a directory for `docker plugin create`. The plugin uses the daemon at `api`, and keeps
@@ -82,7 +85,8 @@ fn plugin_config(api: &Path, state: &Path) -> Value {
     })
 }
 
-/// Returns the bind mount for the API socket, and the socket's path inside the plugin. Neither the socket nor its directory need exist yet.
+/// Returns the bind mount for the API socket, and the socket's path inside the plugin. Neither the
+/// socket nor its directory need exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let source = socket.ancestors().take(3).last().unwrap_or(socket);
     let path_in_plugin =
@@ -90,7 +94,8 @@ fn api_mount(socket: &Path) -> (Value, PathBuf) {
     (bind_mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
 }
 
-/// Describes a bind mount. It is non-recursive, because a submount of a container's network namespace would keep that namespace alive.
+/// Describes a bind mount. It is non-recursive, because a submount of a container's network
+/// namespace would keep that namespace alive.
 fn bind_mount(source: &Path, destination: &Path, access: &str) -> Value {
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
 }

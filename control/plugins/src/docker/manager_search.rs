@@ -1,5 +1,6 @@
-//! Finds the cluster's managers through the swarm when none answers at its known address. That happens when the underlays of all hosts
-//! move at once, as after an operator has deleted `underlay.device` everywhere.
+//! Finds the cluster's managers through the swarm when none answers at its known address. That
+//! happens when the underlays of all hosts move at once, as after an operator has deleted
+//! `underlay.device` everywhere.
 
 use std::error::Error;
 use std::time::Duration;

@@ -1,11 +1,13 @@
 //! Makes the cluster's members and their roles follow the nodes of a swarm.
 //!
 //! The cluster stores the node of each member, so the member is removed with its node. An enrolled
-//! host is bound by its join token. A manager binds any other by address, or else by host name. A host
-//! that is in no swarm is never touched. A reinstalled host is a new node, and its old member is removed.
+//! host is bound by its join token. A manager binds any other by address, or else by host name. A
+//! host that is in no swarm is never touched. A reinstalled host is a new node, and its old member
+//! is removed.
 //!
 //! A node counts as a manager while it has that role and is in the swarm's Raft group.
-//! `docker swarm init --force-new-cluster` takes the other managers out of the group, but leaves their role.
+//! `docker swarm init --force-new-cluster` takes the other managers out of the group, but leaves
+//! their role.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +22,8 @@ use super::swarm_api::{self, Member, SwarmObject, post_cluster, put_swarm};
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
     Bind(&'m Member, SwarmObject),
-    /// Promotes the member, once the swarm manager at this address has confirmed by fingerprint that it is the same host.
+    /// Promotes the member, once the swarm manager at this address has confirmed by fingerprint
+    /// that it is the same host.
     Promote(&'m Member, IpAddr),
     Demote(&'m Member),
     Remove(&'m Member),
@@ -40,8 +43,8 @@ impl Action<'_> {
         if let Some(role) = role {
             post_cluster(client, "appoint", &json!({ "host": member.name, "role": role })).await?;
         } else {
-            // Rotates the join tokens, of which the removed node may have a copy. The removal comes last, so
-            // that a failure repeats both steps.
+            // Rotates the join tokens, of which the removed node may have a copy. The removal comes
+            // last, so that a failure repeats both steps.
             for role in [ClusterRole::Worker, ClusterRole::Manager] {
                 post_cluster(client, "token", &json!({ "role": role, "rotate": true })).await?;
             }
@@ -62,7 +65,8 @@ pub(super) enum Departure {
     Refused,
 }
 
-/// Leaves the cluster after this host has left its swarm, if its membership is tied to a swarm node.
+/// Leaves the cluster after this host has left its swarm, if its membership is tied to a swarm
+/// node.
 pub(super) async fn leave(client: &AsyncClient) -> Result<Departure, Error> {
     let status = swarm_api::status(client).await?;
     let Some(this_host) = status.local_member().filter(|this_host| this_host.node.is_some()) else {
@@ -75,7 +79,8 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<Departure, Error> {
         if is_removed {
             return Ok(Departure::Pending);
         }
-        // Do not force a manager to leave while the cluster has members outside the swarm, which may depend on it.
+        // Do not force a manager to leave while the cluster has members outside the swarm, which
+        // may depend on it.
         if status.members.iter().any(|member| member.node.is_none()) {
             return Ok(Departure::Refused);
         }
@@ -86,8 +91,9 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<Departure, Error> {
     Ok(Departure::Done)
 }
 
-/// Plans the membership changes that make the cluster match the swarm's `nodes`, which must have been read after the `members`. To keep the
-/// quorum, changes that add managers come first, and dead members are demoted or removed before live ones.
+/// Plans the membership changes that make the cluster match the swarm's `nodes`, which must have
+/// been read after the `members`. To keep the quorum, changes that add managers come first, and
+/// dead members are demoted or removed before live ones.
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = match_nodes(members, swarm, nodes);
     let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
@@ -119,8 +125,8 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
     bindings.into_iter().map(bind_action).chain(promotions).chain(other_actions).collect()
 }
 
-/// Plans the promotion of cluster workers that are swarm managers. Used when this host was demoted in the swarm: it may be the cluster's
-/// only manager, but can no longer list all swarm nodes.
+/// Plans the promotion of cluster workers that are swarm managers. Used when this host was demoted
+/// in the swarm: it may be the cluster's only manager, but can no longer list all swarm nodes.
 pub(super) fn promotions<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
     let promote = |member: &'m Member| {
         let node = member.node.as_ref()?;
@@ -129,8 +135,9 @@ pub(super) fn promotions<'m>(members: &'m [Member], managers: &[Manager]) -> Vec
     members.iter().filter(|member| member.role == ClusterRole::Worker).filter_map(promote).collect()
 }
 
-/// Whether this host must force a recovery of the cluster: it is the swarm leader, and at least half of the cluster's voters are both dead
-/// and no longer in the swarm's Raft group. Only an operator removes a node from that group; a partition or a failure does not.
+/// Whether this host must force a recovery of the cluster: it is the swarm leader, and at least
+/// half of the cluster's voters are both dead and no longer in the swarm's Raft group. Only an
+/// operator removes a node from that group; a partition or a failure does not.
 pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) -> bool {
     let raft_status = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
     let this_node =
@@ -145,8 +152,9 @@ pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) ->
         && 2 * lost_voters >= voters.count()
 }
 
-/// Whether the node `new` is a reinstallation of the lost `member` on the node `old`, whose name or address it could otherwise not take.
-/// A node chooses its host name, so that alone does not let a worker replace a manager.
+/// Whether the node `new` is a reinstallation of the lost `member` on the node `old`, whose name or
+/// address it could otherwise not take. A node chooses its host name, so that alone does not let a
+/// worker replace a manager.
 fn replaces(new: &Node, member: &Member, old: &Node) -> bool {
     let is_old_address = |address| {
         member.addresses.contains(&address) || node_addresses(old).any(|old| old == address)
@@ -163,9 +171,10 @@ fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
     Some(Action::Promote(member, manager.address()?))
 }
 
-/// Matches live cluster members that are bound to no ready swarm node with ready nodes that have no member, by address or else by name. A
-/// host that rejoins the swarm is a new node at the same address. The swarm must list that address for the old node too; otherwise a member
-/// could avoid removal by reporting another node's address.
+/// Matches live cluster members that are bound to no ready swarm node with ready nodes that have no
+/// member, by address or else by name. A host that rejoins the swarm is a new node at the same
+/// address. The swarm must list that address for the old node too; otherwise a member could avoid
+/// removal by reporting another node's address.
 fn match_nodes<'m, 'n>(
     members: &'m [Member],
     swarm: &str,
@@ -278,7 +287,8 @@ mod tests {
         assert!(!is_removed("worker", false, "down", node("new", "worker", ("host-2", 2), "down")));
     }
 
-    /// Test data: three managers, as cluster members and as swarm nodes. The first is this host and the swarm leader.
+    /// Test data: three managers, as cluster members and as swarm nodes. The first is this host and
+    /// the swarm leader.
     fn three_managers() -> ([Member; 3], [Node; 3]) {
         let ids = [(1, "a"), (2, "b"), (3, "c")];
         let member = |(number, id)| Member {

@@ -100,7 +100,8 @@ pub(super) struct Interface {
 pub(super) struct Options {
     #[serde(rename = "com.docker.network.portmap", default)]
     pub(super) published: Option<Vec<PortBinding>>,
-    /// Whether the container's IPv4 and IPv6 gateways differ. Engine 28 tells both endpoints, and Engine 29 only that of IPv4.
+    /// Whether the container's IPv4 and IPv6 gateways differ. Engine 28 tells both endpoints, and
+    /// Engine 29 only that of IPv4.
     #[serde(rename = "com.docker.network.driver.private.no_proxy_6to4", default)]
     pub(super) has_two_gateways: bool,
     /// Docker's own options and the user's `driver-opt`.

@@ -1,8 +1,10 @@
-//! The Docker network and IPAM plugin: an HTTP server that translates Docker's requests into API requests.
+//! The Docker network and IPAM plugin: an HTTP server that translates Docker's requests into API
+//! requests.
 //!
-//! Docker posts JSON to a Unix socket (moby, `libnetwork/drivers/remote/api`) and holds its own locks until
-//! the reply arrives. Handlers are therefore fast and idempotent. Docker announces each network only once,
-//! so the networks are kept in a state file. `confirmation` and `aliases` ask the engine for the rest.
+//! Docker posts JSON to a Unix socket (moby, `libnetwork/drivers/remote/api`) and holds its own
+//! locks until the reply arrives. Handlers are therefore fast and idempotent. Docker announces each
+//! network only once, so the networks are kept in a state file. `confirmation` and `aliases` ask
+//! the engine for the rest.
 
 mod activation;
 mod aliases;
@@ -76,7 +78,8 @@ pub use node_setup::NodeSetup;
 pub use services::Watcher;
 pub use swarm::Scope;
 
-/// The maximum size of a request body. Docker sends about 120 bytes per published port, even for the ports of a range.
+/// The maximum size of a request body. Docker sends about 120 bytes per published port, even for
+/// the ports of a range.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -91,13 +94,15 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// Creates the plugin's server on `socket` for the daemon at `api`. Its state file is loaded from the directory `state`.
+    /// Creates the plugin's server on `socket` for the daemon at `api`. Its state file is loaded
+    /// from the directory `state`.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
         let driver = Rc::new(Driver::new(AsyncClient::at(api), StateFile::open(state)?, scope));
         Ok(Self { driver, socket })
     }
 
-    /// Sets the socket of Docker Engine, from which a local-scope driver then reads the names of networks and containers.
+    /// Sets the socket of Docker Engine, from which a local-scope driver then reads the names of
+    /// networks and containers.
     #[must_use]
     pub fn with_engine(self, engine: Option<&Path>) -> Self {
         if let Some(socket) = engine.filter(|_| self.driver.scope == Scope::Local) {
@@ -106,7 +111,8 @@ impl Plugin {
         self
     }
 
-    /// Declares that the plugin runs inside the daemon, so that it does not probe the API's socket before each request.
+    /// Declares that the plugin runs inside the daemon, so that it does not probe the API's socket
+    /// before each request.
     #[must_use]
     pub fn in_daemon(self) -> Self {
         self.driver.is_in_daemon.set(true);
@@ -180,7 +186,8 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     })
 }
 
-/// Cleans up at start: removes the address reservations of a previous plugin process or, in a swarm, networks marked for removal.
+/// Cleans up at start: removes the address reservations of a previous plugin process or, in a
+/// swarm, networks marked for removal.
 async fn remove_leftovers(driver: Rc<Driver>) {
     if driver.scope == Scope::Local {
         return retry_cleanup(async || driver.release_stale_reservations().await).await;
@@ -218,7 +225,8 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
     }
 }
 
-/// Handles one HTTP request from Docker. An error is returned in the JSON field `Err`, which Docker shows to the user.
+/// Handles one HTTP request from Docker. An error is returned in the JSON field `Err`, which Docker
+/// shows to the user.
 async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let result = async {

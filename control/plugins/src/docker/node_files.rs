@@ -1,7 +1,7 @@
 //! What Docker Engine stores about its swarm node, and its API does not report.
 //!
-//! The data path address is in `swarm/docker-state.json` (moby, `nodeStartConfig`). The engine also passes it to `DiscoverNew`, but only
-//! once, and only to a driver that is loaded by then.
+//! The data path address is in `swarm/docker-state.json` (moby, `nodeStartConfig`). The engine also
+//! passes it to `DiscoverNew`, but only once, and only to a driver that is loaded by then.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use super::swarm_api::DataPath;
 const STATE_FILE: &str = "swarm/docker-state.json";
 const CERTIFICATE_FILE: &str = "swarm/certificates/swarm-node.crt";
 
-/// The files that change when the node joins a swarm. Comparing them is much cheaper than a request for `/info`.
+/// The files that change when the node joins a swarm. Comparing them is much cheaper than a request
+/// for `/info`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NodeFiles {
     docker_root: PathBuf,
@@ -29,7 +30,8 @@ pub(super) struct StateError {
     source: io::Error,
 }
 
-/// The addresses of `docker swarm init` or `join`, with device names resolved. One that was not given is empty.
+/// The addresses of `docker swarm init` or `join`, with device names resolved. One that was not
+/// given is empty.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct StartConfig {
@@ -42,7 +44,8 @@ struct StartConfig {
 }
 
 impl NodeFiles {
-    /// Reads the files. A missing state file, as when heddle does not see the engine's data directory, counts as one without addresses.
+    /// Reads the files. A missing state file, as when heddle does not see the engine's data
+    /// directory, counts as one without addresses.
     pub(super) fn read(docker_root: &Path) -> Result<Self, StateError> {
         let path = docker_root.join(STATE_FILE);
         let state = match fs::read(&path) {

@@ -1,9 +1,9 @@
-//! `host.swarm_setup`: installs the managed plugin in the local engine, and forms heddle's cluster from
-//! the nodes of its swarm.
+//! `host.swarm_setup`: installs the managed plugin in the local engine, and forms heddle's cluster
+//! from the nodes of its swarm.
 //!
-//! The first manager to create a swarm config with a fixed name creates the cluster: the swarm keeps such
-//! names unique. Every other node gets a join token from a manager, by [`enrolment`]. From then on,
-//! the cluster's [`membership`] follows the swarm.
+//! The first manager to create a swarm config with a fixed name creates the cluster: the swarm
+//! keeps such names unique. Every other node gets a join token from a manager, by [`enrolment`].
+//! From then on, the cluster's [`membership`] follows the swarm.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -28,11 +28,14 @@ use super::swarm::ENROLMENT_ERROR_FILE;
 use super::swarm_api::{DataPath, Member, SwarmObject};
 use super::{managed, manager_search, membership, swarm_api, tasks};
 
-/// The name of the managed plugin. With the tag `latest`, it would shadow the host-local network driver `heddle`.
+/// The name of the managed plugin. With the tag `latest`, it would shadow the host-local network
+/// driver `heddle`.
 const PLUGIN_NAME: &str = "heddle:swarm";
-/// The name of the swarm config object whose creator initialises heddle's cluster. A label of the same name holds that node's ID.
+/// The name of the swarm config object whose creator initialises heddle's cluster. A label of the
+/// same name holds that node's ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
-/// The intervals for polling Docker Engine: while the swarm set-up is incomplete, and after it has completed.
+/// The intervals for polling Docker Engine: while the swarm set-up is incomplete, and after it has
+/// completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm after this many consecutive polls in which it was inactive.
@@ -41,12 +44,15 @@ const INACTIVE_POLLS_TO_LEAVE: u32 = 2;
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster is recovered after this many consecutive polls that found its quorum lost.
 const POLLS_BEFORE_RECOVERY: u32 = 3;
-/// The timeout for listing the swarm's nodes. Without it, a request that Docker forwards to a failed leader would block for 20 s.
+/// The timeout for listing the swarm's nodes. Without it, a request that Docker forwards to a
+/// failed leader would block for 20 s.
 const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum time between accepted enrolment connections, because TLS handshakes with unauthenticated clients run on the control thread.
+/// The minimum time between accepted enrolment connections, because TLS handshakes with
+/// unauthenticated clients run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
-/// The number of consecutive set-up failures after which a warning is logged. A few failures are normal while Docker starts.
+/// The number of consecutive set-up failures after which a warning is logged. A few failures are
+/// normal while Docker starts.
 const FAILURES_BEFORE_WARNING: u32 = 5;
 
 /// Sets up this host as a node of a swarm.
@@ -56,7 +62,8 @@ pub struct NodeSetup {
     api_socket: PathBuf,
     state_dir: PathBuf,
     has_plugin: bool,
-    /// The files of the swarm node whose addresses the daemon has been told, while the same Docker Engine runs.
+    /// The files of the swarm node whose addresses the daemon has been told, while the same Docker
+    /// Engine runs.
     reported_node: Option<NodeFiles>,
     inactive_polls: u32,
     quorum_lost_polls: u32,
@@ -66,7 +73,8 @@ pub struct NodeSetup {
     search_task: JoinSet<()>,
 }
 
-/// The TLS server on a swarm manager that gives other swarm nodes a join token for heddle's cluster.
+/// The TLS server on a swarm manager that gives other swarm nodes a join token for heddle's
+/// cluster.
 struct EnrolmentServer {
     engine: Engine,
     client: AsyncClient,
@@ -109,7 +117,8 @@ enum SetupError {
 }
 
 impl NodeSetup {
-    /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plugin keeps its files in `state`.
+    /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plugin
+    /// keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
         Self {
             engine: Engine::new(engine),
@@ -125,7 +134,8 @@ impl NodeSetup {
         }
     }
 
-    /// Polls Docker until the future is dropped. It must run in a [`LocalSet`](tokio::task::LocalSet).
+    /// Polls Docker until the future is dropped. It must run in a
+    /// [`LocalSet`](tokio::task::LocalSet).
     pub async fn run(mut self) {
         let mut failed_polls = 0;
         loop {
@@ -160,7 +170,8 @@ impl NodeSetup {
         }
     }
 
-    /// Runs one round of plugin installation and cluster enrolment. Returns whether the set-up is complete.
+    /// Runs one round of plugin installation and cluster enrolment. Returns whether the set-up is
+    /// complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
         let state = self.engine.node_state().await;
         let is_active = matches!(state, Ok(NodeState::Manager | NodeState::Worker));
@@ -203,7 +214,8 @@ impl NodeSetup {
         Ok(())
     }
 
-    /// Joins, creates or leaves heddle's cluster according to the node's swarm state. Returns whether this host is a member of both.
+    /// Joins, creates or leaves heddle's cluster according to the node's swarm state. Returns
+    /// whether this host is a member of both.
     async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
         let is_manager = state == NodeState::Manager;
         let is_active = is_manager || state == NodeState::Worker;
@@ -241,7 +253,8 @@ impl NodeSetup {
         server_result.map(|()| member.is_some())
     }
 
-    /// Leaves the cluster of the engine's previous node, if it has changed swarms unnoticed, and tells the daemon the node's addresses.
+    /// Leaves the cluster of the engine's previous node, if it has changed swarms unnoticed, and
+    /// tells the daemon the node's addresses.
     async fn adopt_node(&mut self) -> Result<(), SetupError> {
         let Info { swarm, docker_root_dir } = self.engine.get_json("/info").await?;
         let files = NodeFiles::read(&docker_root_dir)?;
@@ -270,7 +283,8 @@ impl NodeSetup {
     }
 
     async fn leave_cluster(&self) -> Result<(), SetupError> {
-        // Docker reports the node as inactive before it has removed its tasks. Waits for that, because a network in use cannot be removed.
+        // Docker reports the node as inactive before it has removed its tasks. Waits for that,
+        // because a network in use cannot be removed.
         let _ = timeout(TASK_EXIT_TIMEOUT, tasks::wait_until_no_tasks(&self.engine)).await;
         membership::leave(&self.client).await?;
         self.record_enrolment_error(None);
@@ -278,7 +292,8 @@ impl NodeSetup {
         Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
-    /// Writes the reason why this node failed to join the cluster to a file. The plugin reads that file and rejects swarm tasks.
+    /// Writes the reason why this node failed to join the cluster to a file. The plugin reads that
+    /// file and rejects swarm tasks.
     fn record_enrolment_error(&self, error: Option<&SetupError>) {
         let path = self.state_dir.join(ENROLMENT_ERROR_FILE);
         let old_text = fs::read_to_string(&path).ok();
@@ -293,7 +308,8 @@ impl NodeSetup {
         }
     }
 
-    /// Updates the cluster's members and roles to match the swarm's nodes. Continues after errors, and returns the first one.
+    /// Updates the cluster's members and roles to match the swarm's nodes. Continues after errors,
+    /// and returns the first one.
     async fn sync_members(&mut self, is_manager: bool) -> Result<(), SetupError> {
         let quorum_lost_polls = mem::take(&mut self.quorum_lost_polls);
         let engine = &self.engine;
@@ -306,7 +322,8 @@ impl NodeSetup {
         let actions = if is_manager {
             let fetch_nodes = async {
                 let swarm: Swarm = engine.get_json("/swarm").await?;
-                // Fail on a malformed node instead of skipping it, because a skipped node would be treated as removed from the swarm.
+                // Fail on a malformed node instead of skipping it, because a skipped node would be
+                // treated as removed from the swarm.
                 let nodes: Vec<Node> = engine.get_json("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
@@ -316,8 +333,8 @@ impl NodeSetup {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
-                // Recovery can fail because the cluster still has a quorum and only gossip is blocked. The membership changes then still
-                // apply.
+                // Recovery can fail because the cluster still has a quorum and only gossip is
+                // blocked. The membership changes then still apply.
                 result = swarm_api::post_cluster(client, "recover", &json!({}))
                     .await
                     .map_err(Into::into);
@@ -346,8 +363,8 @@ impl NodeSetup {
         Ok(action.apply(&self.client).await?)
     }
 
-    /// Verifies by fingerprint that `member` is the swarm manager at `address`. The member may have been
-    /// matched to that swarm node only by the address or name that it claims.
+    /// Verifies by fingerprint that `member` is the swarm manager at `address`. The member may have
+    /// been matched to that swarm node only by the address or name that it claims.
     async fn verify_manager(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
         let info: Info = self.engine.get_json("/info").await?;
         let credentials = Credentials::read(&self.engine, &info.docker_root_dir).await?;
@@ -386,7 +403,8 @@ impl NodeSetup {
         Ok(())
     }
 
-    /// Returns the ID of the swarm node that must create heddle's cluster. Records `this_node` in the swarm config if none is recorded yet.
+    /// Returns the ID of the swarm node that must create heddle's cluster. Records `this_node` in
+    /// the swarm config if none is recorded yet.
     async fn cluster_creator(&self, this_node: &str) -> Result<String, SetupError> {
         let engine = &self.engine;
         let configs: Vec<SwarmConfig> =
@@ -407,7 +425,8 @@ impl NodeSetup {
             return Ok(());
         }
         let info: Info = self.engine.get_json("/info").await?;
-        // Records a creator even if the cluster was created by hand, so that no other swarm manager creates a second cluster.
+        // Records a creator even if the cluster was created by hand, so that no other swarm manager
+        // creates a second cluster.
         self.cluster_creator(&info.swarm.node).await?;
         Credentials::read(&self.engine, &info.docker_root_dir).await?;
         let status = swarm_api::status(&self.client).await?;
@@ -462,8 +481,8 @@ impl EnrolmentServer {
         }
     }
 
-    /// Creates a join token for the swarm node `id`. The swarm is queried for the node and its role, because a removed node's certificate
-    /// stays valid.
+    /// Creates a join token for the swarm node `id`. The swarm is queried for the node and its
+    /// role, because a removed node's certificate stays valid.
     async fn invite(&self, id: &str) -> Result<Invitation, SetupError> {
         let node: Node = self.engine.get_json(&format!("/nodes/{id}")).await?;
         let member = self.client.cluster_member().await?;

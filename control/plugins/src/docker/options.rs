@@ -47,12 +47,13 @@ impl OptionError {
 /// The key under which Docker passes `--opt` options.
 pub(super) const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
-/// For each IP version: (the `--aux-address` name that sets the default gateway, its name in heddle's `reserved` table, the setting for
-/// heddle's own gateway address).
+/// For each IP version: (the `--aux-address` name that sets the default gateway, its name in
+/// heddle's `reserved` table, the setting for heddle's own gateway address).
 const DEFAULT_GATEWAYS: [(&str, &str, &str); 2] =
     [("DefaultGatewayIPv4", "router", "gateway"), ("DefaultGatewayIPv6", "router6", "gateway6")];
 
-/// Network options that require heddle's IPAM driver, each with the `docker network create` flag to use instead with Docker's IPAM.
+/// Network options that require heddle's IPAM driver, each with the `docker network create` flag to
+/// use instead with Docker's IPAM.
 const IPAM_OPTIONS: [(&str, &str); 5] = [
     ("subnets", "--subnet"),
     ("gateway", "--gateway"),
@@ -115,7 +116,8 @@ const NETWORK_OPTIONS: [(&str, ValueType); 32] = [
     (PORT_OPTION, ValueType::Text),
 ];
 
-/// Builds the heddle network that a `CreateNetwork` request describes. Its default name derives from the Docker network ID.
+/// Builds the heddle network that a `CreateNetwork` request describes. Its default name derives
+/// from the Docker network ID.
 pub(super) fn parse_network(request: &CreateNetwork) -> Result<Network, DriverError> {
     let mut settings = parse_options(network_options(request))?;
     settings.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
@@ -138,7 +140,8 @@ pub(super) fn parse_network(request: &CreateNetwork) -> Result<Network, DriverEr
     for (name, router, key) in DEFAULT_GATEWAYS {
         if let Some(address) = reserved.remove(name) {
             reserved.insert(router, address);
-            // With an explicit default gateway, `--gateway` is heddle's own address, even in a network with a parent device.
+            // With an explicit default gateway, `--gateway` is heddle's own address, even in a
+            // network with a parent device.
             let family_gateways =
                 gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
             let family_gateways = family_gateways
@@ -165,7 +168,8 @@ fn subnets_without_gateway(request: &CreateNetwork) -> Vec<ipnet::IpNet> {
     subnets(request).filter(has_no_gateway).map(|subnet| subnet.pool).collect()
 }
 
-/// For IPv4 and IPv6: whether Docker's own options ask it to allocate no gateway address, as with the bridge driver.
+/// For IPv4 and IPv6: whether Docker's own options ask it to allocate no gateway address, as with
+/// the bridge driver.
 pub(super) fn skipped_gateways(GatewayCheck { options }: &GatewayCheck) -> [bool; 2] {
     let is_isolated = |version| {
         let mode =
@@ -193,14 +197,16 @@ pub(super) fn lan_part(request: &CreateNetwork) -> LanPart {
     }
 }
 
-/// Whether the engine publishes the ports of a network's containers. It publishes none in an internal network or with a parent.
+/// Whether the engine publishes the ports of a network's containers. It publishes none in an
+/// internal network or with a parent.
 pub(super) fn has_docker_ports(network: &Network) -> bool {
     network.keys.get("docker_ports") == Some(&Value::Bool(true))
         && !network.internal
         && network.parent.is_none()
 }
 
-/// Sets `driver`, unless it is given: to the driver that the other keys require (such as overlay for `encrypted`), or else to `default`.
+/// Sets `driver`, unless it is given: to the driver that the other keys require (such as overlay
+/// for `encrypted`), or else to `default`.
 pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
     let driver =
         if keys.get("encrypted").is_some_and(|value| *value == true) || keys.contains_key("vni") {
@@ -222,7 +228,8 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
     subnets(request).flat_map(gateways_of).flatten().map(|net| net.addr())
 }
 
-/// The `--opt` options that configure the network itself, without those that only affect how this Docker Engine attaches containers.
+/// The `--opt` options that configure the network itself, without those that only affect how this
+/// Docker Engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     let is_per_engine = |key: &str| {
         [PORT_OPTION, HOST_IP_OPTION, PREFIX_OPTION].contains(&key) || ENGINE_OPTIONS.contains(&key)
@@ -233,7 +240,8 @@ pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (
         .filter(move |(key, _)| !is_per_engine(key) && !IP_VERSION_OPTIONS.contains(&key.as_str()))
 }
 
-/// Builds the state file entry for a Docker network on heddle's `network`, with the options that apply only to this Docker Engine.
+/// Builds the state file entry for a Docker network on heddle's `network`, with the options that
+/// apply only to this Docker Engine.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
     let get_option = |key: &str| generic_option(&request.options, key);
     for (key, is_v4) in IP_VERSION_OPTIONS.into_iter().zip([true, false]) {
@@ -266,7 +274,8 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
         opens_routed_ports: true,
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
-        // Docker treats 0.0.0.0 in `host_binding_ipv4` as unset, which means all IPv4 and IPv6 addresses.
+        // Docker treats 0.0.0.0 in `host_binding_ipv4` as unset, which means all IPv4 and IPv6
+        // addresses.
         host_address: host_address
             .filter(|address| !(address.is_ipv4() && address.is_unspecified())),
         device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
@@ -274,7 +283,8 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     })
 }
 
-/// Whether the network's containers get veth pairs instead of TAP devices; `default` if the option `port` is not given.
+/// Whether the network's containers get veth pairs instead of TAP devices; `default` if the option
+/// `port` is not given.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
     let options = request.options.get(GENERIC_OPTIONS_KEY);
     match options.and_then(|options| options.get(PORT_OPTION)).map(Value::as_str) {
@@ -327,7 +337,8 @@ pub(super) fn parse_options<'o>(
     Ok(keys)
 }
 
-/// Splits `parent=eth0.10` into the parent eth0 and VLAN 10, unless a device has that name or other keys conflict with the split.
+/// Splits `parent=eth0.10` into the parent eth0 and VLAN 10, unless a device has that name or other
+/// keys conflict with the split.
 fn split_vlan(keys: &mut Keys, has_device: impl Fn(&str) -> bool) {
     let may_split =
         !keys.contains_key("vlan") && keys.get("driver").is_none_or(|driver| driver == "vlan");
@@ -349,8 +360,8 @@ pub(super) fn value_text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
-/// The DNS aliases in a container's `aliases` driver option. Options of other programs are ignored, as by Docker's drivers. One that
-/// resembles a key of `[[port]]` is an error.
+/// The DNS aliases in a container's `aliases` driver option. Options of other programs are ignored,
+/// as by Docker's drivers. One that resembles a key of `[[port]]` is an error.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
     let is_known = |key: &str| key == ALIASES_OPTION || crate::acl::OPTIONS.contains(&key);
     for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && !is_known(key)) {
@@ -367,7 +378,8 @@ pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, Opt
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
 }
 
-/// The request's IPv4 and IPv6 subnets, without the placeholder 0.0.0.0/0 that Docker sends for a network without IPAM.
+/// The request's IPv4 and IPv6 subnets, without the placeholder 0.0.0.0/0 that Docker sends for a
+/// network without IPAM.
 fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
     let subnets = [&request.v4, &request.v6].into_iter().flatten().flatten();
     subnets.filter(|subnet| subnet.pool.prefix_len() > 0)

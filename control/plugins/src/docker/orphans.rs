@@ -1,5 +1,5 @@
-//! Clean-up of the endpoints and networks that Docker Engine was creating when it was killed. The restarted
-//! engine has no record of them, and creates them again under other IDs.
+//! Clean-up of the endpoints and networks that Docker Engine was creating when it was killed. The
+//! restarted engine has no record of them, and creates them again under other IDs.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ use super::state::Entry;
 const STORE_DELAY: Duration = Duration::from_secs(5);
 
 impl Driver {
-    /// Removes the endpoints that the engine does not list. It drops its record of one that it could not delete, as while heddle was down.
+    /// Removes the endpoints that the engine does not list. It drops its record of one that it
+    /// could not delete, as while heddle was down.
     pub(super) async fn remove_unlisted_endpoints(&self, engine: &Engine) -> Result<(), SyncError> {
         let suspects = self.unlisted_endpoints(engine).await?;
         if suspects.is_empty() {
@@ -69,14 +70,16 @@ impl Driver {
         Ok(unlisted)
     }
 
-    /// Schedules the removal of orphaned endpoints and networks, after Docker Engine has exited or restarted.
+    /// Schedules the removal of orphaned endpoints and networks, after Docker Engine has exited or
+    /// restarted.
     pub(super) fn schedule_orphan_cleanup(&self) {
         self.creation_times.take();
         self.needs_orphan_cleanup.set(true);
         self.cleanup_wakeup.notify_one();
     }
 
-    /// Removes the endpoints and networks that a previous Docker Engine left behind. It runs once after each restart of the engine.
+    /// Removes the endpoints and networks that a previous Docker Engine left behind. It runs once
+    /// after each restart of the engine.
     pub(super) async fn clean_up_once(&self) -> Result<()> {
         // Other requests wait here, so that their objects are not mistaken for orphans.
         let _guard = self.cleanup_lock.lock().await;
@@ -136,13 +139,15 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether the network was created before Docker Engine last started. Only such a network can be an orphan.
+    /// Whether the network was created before Docker Engine last started. Only such a network can
+    /// be an orphan.
     pub(super) fn is_from_previous_engine(&self, network: &str) -> bool {
         !self.created_networks.borrow().contains(network)
     }
 
-    /// Recreates the missing state file entry of the Docker network `id`, which Docker does not announce again after it was killed. The
-    /// heddle network is identified by the reservation for one of `addresses`.
+    /// Recreates the missing state file entry of the Docker network `id`, which Docker does not
+    /// announce again after it was killed. The heddle network is identified by the reservation for
+    /// one of `addresses`.
     pub(super) fn restore_entry(&self, id: &str, addresses: &[IpNet]) -> Result<()> {
         let is_requested = |address: &IpAddr| addresses.iter().any(|net| net.addr() == *address);
         let reservations = self.pools.reservations.borrow();

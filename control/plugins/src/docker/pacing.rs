@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-/// The interval between polls as a multiple of a poll's duration. It limits the load on a large swarm.
+/// The interval between polls as a multiple of a poll's duration. It limits the load on a large
+/// swarm.
 const INTERVAL_FACTOR: u32 = 10;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// The same two values while a service changes. The engine stops a task 2 s after the swarm has decided to (moby, `controller.Shutdown`),
-/// and a poll within that time is the only notice.
+/// The same two values while a service changes. The engine stops a task 2 s after the swarm has
+/// decided to (moby, `controller.Shutdown`), and a poll within that time is the only notice.
 const SHORT_INTERVAL_FACTOR: u32 = 2;
 const MIN_SHORT_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum timeout is short because a request that Docker forwards to a failed swarm leader blocks for 20 s, even after an election.
+/// The minimum timeout is short because a request that Docker forwards to a failed swarm leader
+/// blocks for 20 s, even after an election.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -28,7 +30,8 @@ impl Pacing {
             [self.last_two_polls[1], if is_success { duration } else { Duration::ZERO }];
     }
 
-    /// The interval before the next poll. It grows only after two consecutive successful polls that were slow.
+    /// The interval before the next poll. It grows only after two consecutive successful polls that
+    /// were slow.
     pub(super) fn interval(&self) -> Duration {
         (self.poll_duration() * INTERVAL_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
@@ -42,7 +45,8 @@ impl Pacing {
         self.last_two_polls[0].min(self.last_two_polls[1])
     }
 
-    /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker Engine can respond.
+    /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker
+    /// Engine can respond.
     pub(super) fn timeout(&self) -> Duration {
         (self.last_duration * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }

@@ -1,7 +1,9 @@
-//! A container's published ports. The engine asks for them at the endpoint that is its IPv4 gateway, and at the one that is its IPv6 gateway.
+//! A container's published ports. The engine asks for them at the endpoint that is its IPv4
+//! gateway, and at the one that is its IPv6 gateway.
 //!
-//! After a live restore, Engine 29 calls the driver for neither change at a restored endpoint (`drivers/remote`, `nwEndpoints`). So the ports
-//! also move when another endpoint of the container claims them, and when their endpoint leaves.
+//! After a live restore, Engine 29 calls the driver for neither change at a restored endpoint
+//! (`drivers/remote`, `nwEndpoints`). So the ports also move when another endpoint of the container
+//! claims them, and when their endpoint leaves.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,7 +20,8 @@ use super::message::{EndpointRequest, PortBinding};
 use super::state::Entry;
 use crate::publish;
 
-/// The most ports that are opened in a routed network that is not a container's gateway. Each takes an automatic host port.
+/// The most ports that are opened in a routed network that is not a container's gateway. Each takes
+/// an automatic host port.
 const MAX_ROUTED_PORTS: usize = 128;
 
 /// The IP versions in which an endpoint publishes its container's ports.
@@ -96,7 +99,8 @@ impl Driver {
         self.set_ports(&entry, &endpoint, bindings, versions).await
     }
 
-    /// Makes the container's other endpoints give up the ports. Returns the versions that are free for `endpoint`; `None` if they had none.
+    /// Makes the container's other endpoints give up the ports. Returns the versions that are free
+    /// for `endpoint`; `None` if they had none.
     async fn take_from_siblings(
         &self,
         entry: &Entry,
@@ -151,8 +155,9 @@ impl Driver {
         }
     }
 
-    /// Opens the container's ports at its address in a routed network, whichever network is its gateway. A port that is published on a
-    /// loopback address does that, and takes no traffic of the host.
+    /// Opens the container's ports at its address in a routed network, whichever network is its
+    /// gateway. A port that is published on a loopback address does that, and takes no traffic of
+    /// the host.
     pub(super) async fn open_routed_ports(
         &self,
         request: &EndpointRequest,
@@ -198,7 +203,8 @@ impl Driver {
         self.publish_port(service, 0..0).await
     }
 
-    /// Creates a service for each published port or range, in place of those for other versions. On failure, none of them remains.
+    /// Creates a service for each published port or range, in place of those for other versions. On
+    /// failure, none of them remains.
     async fn set_ports(
         &self,
         entry: &Entry,
@@ -216,7 +222,8 @@ impl Driver {
             let service =
                 ServiceSpec { name, ..publish::service(&entry.name, endpoint, index, port) };
             if let Err(error) = self.publish_port(service, request.fallback_ports).await {
-                // The first error is the one to report, and deleting the endpoint removes its services too.
+                // The first error is the one to report, and deleting the endpoint removes its
+                // services too.
                 let _ = self.revoke_ports(endpoint).await;
                 return Err(error);
             }
@@ -224,8 +231,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Publishes a port on the requested host port, or else on the first of `fallbacks` that the daemon accepts. Does nothing if already
-    /// published.
+    /// Publishes a port on the requested host port, or else on the first of `fallbacks` that the
+    /// daemon accepts. Does nothing if already published.
     async fn publish_port(&self, mut service: ServiceSpec, fallbacks: Range<u32>) -> Result<()> {
         if self.api().await.service(&service.name).await?.is_some() {
             return Ok(());
@@ -314,8 +321,9 @@ struct PortRequest {
     fallback_ports: Range<u32>,
 }
 
-/// Converts Docker's port bindings into ports to publish. Bindings with a fixed host port are merged into ranges and
-/// come first, so that no dynamic binding takes their ports. `default` is the host address for bindings without one.
+/// Converts Docker's port bindings into ports to publish. Bindings with a fixed host port are
+/// merged into ranges and come first, so that no dynamic binding takes their ports. `default` is
+/// the host address for bindings without one.
 fn port_requests(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<PortRequest>> {
     let mut mappings = publish::Mappings::default();
     let mut flexible_ports = Vec::new();

@@ -1,9 +1,9 @@
-//! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker provides no
-//! load balancer for VIPs and published ports on a plugin's network.
+//! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker
+//! provides no load balancer for VIPs and published ports on a plugin's network.
 //!
-//! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm manager, more often while a service changes.
-//! Every manager's watcher submits the services to the cluster, which owns them. On every node, the
-//! watcher also announces the local [`tasks`].
+//! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm
+//! manager, more often while a service changes. Every manager's watcher submits the services to the
+//! cluster, which owns them. On every node, the watcher also announces the local [`tasks`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,7 +32,8 @@ use crate::Error;
 const ALL_SERVICES: &str = "all services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
-/// The time allowed for heddle's cluster to promote a host after its node has become a swarm manager.
+/// The time allowed for heddle's cluster to promote a host after its node has become a swarm
+/// manager.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The error message of each service that could not be synchronized, by service name.
@@ -64,7 +65,8 @@ pub struct Watcher {
     host_services: HostServices,
     networks: SwarmNetworks,
     last_submission: Option<Submission>,
-    /// The time since which this node has been a swarm manager without being promoted to manager of heddle's cluster.
+    /// The time since which this node has been a swarm manager without being promoted to manager of
+    /// heddle's cluster.
     unpromoted_since: Option<Instant>,
     /// The problems of single services, as of the last successful poll.
     service_problems: Problems,
@@ -72,7 +74,8 @@ pub struct Watcher {
     reported_problems: Problems,
 }
 
-/// The last list of swarm services that was submitted to heddle's cluster and fully processed, with its errors and time.
+/// The last list of swarm services that was submitted to heddle's cluster and fully processed, with
+/// its errors and time.
 struct Submission {
     services: Services,
     failures: Failures,
@@ -81,15 +84,16 @@ struct Submission {
 
 struct SwarmSnapshot {
     state: NodeState,
-    /// The revision of the cluster's service list before the poll; `None` if services are owned by single hosts instead of the cluster.
+    /// The revision of the cluster's service list before the poll; `None` if services are owned by
+    /// single hosts instead of the cluster.
     revision: Option<u64>,
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
     translation: Translation,
     networks: Vec<Network>,
     is_updating: bool,
-    /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to the stale
-    /// side of a swarm that was split by `--force-new-cluster`.
+    /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to
+    /// the stale side of a swarm that was split by `--force-new-cluster`.
     awaits_promotion: bool,
 }
 
@@ -127,7 +131,8 @@ impl Watcher {
 
     async fn sync_services(mut self, service_changed: &Notify) {
         let mut pacing = Pacing::default();
-        // The swarm changes a service's tasks just after the event, so the poll that it causes may be too early.
+        // The swarm changes a service's tasks just after the event, so the poll that it causes may
+        // be too early.
         let mut follows_event = false;
         let mut is_updating = false;
         loop {
@@ -138,7 +143,8 @@ impl Watcher {
             is_updating = poll_result.as_ref().map_or(is_updating, |snapshot| snapshot.is_updating);
             let result = match poll_result {
                 Ok(snapshot) => self.reconcile(snapshot).await,
-                // An unreachable Docker Engine is no error while there are no services: it may be installed or started later.
+                // An unreachable Docker Engine is no error while there are no services: it may be
+                // installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
                     if self.host_services.is_empty() && self.last_submission.is_none() =>
                 {
@@ -159,7 +165,8 @@ impl Watcher {
     async fn poll(&self) -> Result<SwarmSnapshot, SyncError> {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
-        // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
+        // Query only swarm managers: on any other node, Docker Engine would log an error for each
+        // of these requests.
         let (swarm, translation, objects) = match state {
             NodeState::Manager => {
                 let swarm = self.engine.get_json::<Swarm>("/swarm").await?.id;
@@ -191,8 +198,9 @@ impl Watcher {
             return Ok(Context { definitions, has_older_hosts, ..Context::default() });
         }
         let definitions = swarm_api::definitions(&self.client).await?;
-        // A member is bound to its node only by `swarm_setup`, which implies that it follows the engine's events. While there are older
-        // managers, all tasks are listed as they list them, or each would undo the other's definitions.
+        // A member is bound to its node only by `swarm_setup`, which implies that it follows the
+        // engine's events. While there are older managers, all tasks are listed as they list them,
+        // or each would undo the other's definitions.
         let nodes = status.members.iter().filter_map(|member| member.node_in(swarm));
         let announcing_nodes = nodes.filter(|_| definitions.shared_ports).map(str::to_owned);
         Ok(Context {
@@ -203,7 +211,8 @@ impl Watcher {
         })
     }
 
-    /// Lists the swarm's objects, with one request to the swarm's leader for each kind. A filter by service would add one per service.
+    /// Lists the swarm's objects, with one request to the swarm's leader for each kind. A filter by
+    /// service would add one per service.
     async fn fetch_objects(&self) -> Result<SwarmObjects, SyncError> {
         let services = self.engine.list("/services", &json!({})).await?;
         let networks = self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
@@ -236,7 +245,8 @@ impl Watcher {
                 );
                 failures.extend(self.submit(&snapshot.swarm, revision, services).await?);
             }
-            // A demoted manager does not delete the services that it owns: another manager transfers them to the cluster.
+            // A demoted manager does not delete the services that it owns: another manager
+            // transfers them to the cluster.
             (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
             _ => failures.extend(self.host_services.reconcile(&services).await),
         }

@@ -1,4 +1,5 @@
-//! Several Docker networks on one parent, which [share a heddle network](crate::segment). One of them owns it.
+//! Several Docker networks on one parent, which [share a heddle network](crate::segment). One of
+//! them owns it.
 
 use client::objects::Network;
 use ipnet::IpNet;
@@ -9,7 +10,8 @@ use super::state::Entry;
 use crate::segment;
 
 impl Driver {
-    /// Adds the Docker network `id` to the network that Docker already has on its parent. Returns false if there is none.
+    /// Adds the Docker network `id` to the network that Docker already has on its parent. Returns
+    /// false if there is none.
     pub(super) async fn join_parent(
         &self,
         id: &str,
@@ -35,7 +37,8 @@ impl Driver {
         Ok(true)
     }
 
-    /// Removes the Docker network `id` from a heddle network that others still use. Returns false if it shares none.
+    /// Removes the Docker network `id` from a heddle network that others still use. Returns false
+    /// if it shares none.
     pub(super) async fn leave_parent(&self, id: &str) -> Result<bool> {
         let Some(entry) = self.state.find(id).filter(|entry| entry.is_owned || entry.lan.is_some())
         else {

@@ -19,7 +19,8 @@ const SIGNALS: [(&str, Signal); 12] = [
     ("PWR", Signal::POWER),
 ];
 
-/// Whether the signal `number` asks a container to stop. `stop_signal` is its setting, such as `SIGQUIT`, `quit` or `3`; empty is SIGTERM.
+/// Whether the signal `number` asks a container to stop. `stop_signal` is its setting, such as
+/// `SIGQUIT`, `quit` or `3`; empty is SIGTERM.
 pub(super) fn is_stop_signal(number: i32, stop_signal: &str) -> bool {
     number == Signal::KILL.as_raw() || parse(stop_signal) == Some(number)
 }

@@ -1,5 +1,6 @@
-//! `docker.json`: the persistent map from Docker's network IDs to heddle's networks. Docker announces
-//! each network only once. The swarm watcher keeps the services that it created in a file of the same format.
+//! `docker.json`: the persistent map from Docker's network IDs to heddle's networks. Docker
+//! announces each network only once. The swarm watcher keeps the services that it created in a file
+//! of the same format.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,11 +34,13 @@ pub(super) struct Entry {
     /// Whether Docker Engine has not yet been seen to list the new network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_unconfirmed: bool,
-    /// The settings for recreating an overlay that Docker Engines on several hosts share, or will share once Docker has stored it.
+    /// The settings for recreating an overlay that Docker Engines on several hosts share, or will
+    /// share once Docker has stored it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) shared_keys: Option<Keys>,
-    /// Whether published ports are also open where the bridge driver opens them: in every routed network of a container, and with the
-    /// engine's settings for direct routing. It is false for the networks of versions before 0.4.0, which blocked both.
+    /// Whether published ports are also open where the bridge driver opens them: in every routed
+    /// network of a container, and with the engine's settings for direct routing. It is false for
+    /// the networks of versions before 0.4.0, which blocked both.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) opens_routed_ports: bool,
     /// The keys that the network has from the engine's own settings.
@@ -57,7 +60,8 @@ pub(super) struct LanPart {
 }
 
 impl Entry {
-    /// Creates the entry of a network that heddle creates for Docker, and deletes with the Docker network.
+    /// Creates the entry of a network that heddle creates for Docker, and deletes with the Docker
+    /// network.
     pub(super) fn owned(name: &str) -> Self {
         Self { name: name.to_owned(), is_owned: true, ..Self::default() }
     }

@@ -1,5 +1,5 @@
-//! Swarm-scoped networks. A swarm manager allocates a network once, and each node that runs a task on it
-//! receives the options that the allocation returned.
+//! Swarm-scoped networks. A swarm manager allocates a network once, and each node that runs a task
+//! on it receives the options that the allocation returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -26,12 +26,15 @@ pub enum Scope {
     Swarm,
 }
 
-/// Key prefixes in the state file, for networks allocated on this host and for networks to remove once they are empty.
+/// Key prefixes in the state file, for networks allocated on this host and for networks to remove
+/// once they are empty.
 const ALLOCATED_KEY_PREFIX: &str = "allocated for ";
 const FREED_KEY_PREFIX: &str = "freed by ";
-/// The file in the state directory that holds the reason why this node has failed to join the cluster.
+/// The file in the state directory that holds the reason why this node has failed to join the
+/// cluster.
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
-/// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plugin requests.
+/// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for
+/// plugin requests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a node waits for a manager to apply the settings that the allocation lacked.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +68,8 @@ impl Driver {
         let name = requested.name.clone();
         self.remove_freed_networks(|freed| freed == name).await?;
         let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
-        // Detect a repeated allocation: it carries options that an earlier reply returned, or this host has already recorded it.
+        // Detect a repeated allocation: it carries options that an earlier reply returned, or this
+        // host has already recorded it.
         let is_retry = name == object_name(&request.network)
             || params.contains_key("vni")
             || self.state.find(&key).is_some();
@@ -87,8 +91,8 @@ impl Driver {
         Ok(AllocatedNetwork { options: params })
     }
 
-    /// Tells the daemon that the swarm assigns a network's addresses. An older daemon rejects this, and reserves them in its
-    /// cluster.
+    /// Tells the daemon that the swarm assigns a network's addresses. An older daemon rejects this,
+    /// and reserves them in its cluster.
     pub(super) async fn report_swarm_network(&self, name: &str) {
         let body = json!({ "name": name });
         if let Err(error) = swarm_api::put_swarm(self.api().await, "network", &body).await {
@@ -96,8 +100,8 @@ impl Driver {
         }
     }
 
-    /// Creates a network. If the swarm may have chosen its subnet, it is marked so before any host routes it. The managers remove a wrong
-    /// mark when they see its first task.
+    /// Creates a network. If the swarm may have chosen its subnet, it is marked so before any host
+    /// routes it. The managers remove a wrong mark when they see its first task.
     async fn create_allocated(&self, requested: &Network, params: &Options) -> Result<Network> {
         let network = self.api().await.create_network(&requested.keys).await?;
         let has_default_addresses = match network.subnets[..] {
@@ -114,7 +118,8 @@ impl Driver {
         Ok(network)
     }
 
-    /// Updates a network, unless the cluster refuses that because it has older members, or because this host is a worker.
+    /// Updates a network, unless the cluster refuses that because it has older members, or because
+    /// this host is a worker.
     async fn try_update(&self, name: &str, patch: &Keys) {
         if let Err(error) = self.api().await.update_network(name, patch).await {
             tracing::debug!(name, %error, "cannot update a swarm network");
@@ -127,18 +132,20 @@ impl Driver {
         address.is_some_and(|address| address.is_ipv6())
     }
 
-    /// Handles `FreeNetwork`. The network is only marked for later removal, because other hosts may still have containers on it.
+    /// Handles `FreeNetwork`. The network is only marked for later removal, because other hosts may
+    /// still have containers on it.
     pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
         let key = format!("{ALLOCATED_KEY_PREFIX}{}", request.network);
-        // There is no entry if another leader allocated the network, and the allocation could not be repeated here.
+        // There is no entry if another leader allocated the network, and the allocation could not
+        // be repeated here.
         let entry =
             self.state.find(&key).unwrap_or_else(|| Entry::owned(&object_name(&request.network)));
         self.state.write(&format!("{FREED_KEY_PREFIX}{}", request.network), Some(entry))?;
         Ok(self.state.write(&key, None)?)
     }
 
-    /// Deletes the networks that are marked for removal and whose names satisfy `matches`. Continues after errors, and returns the last
-    /// one.
+    /// Deletes the networks that are marked for removal and whose names satisfy `matches`.
+    /// Continues after errors, and returns the last one.
     pub(super) async fn remove_freed_networks(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
         let _guard = self.removal_lock.lock().await;
         let mut result = Ok(());
@@ -153,7 +160,8 @@ impl Driver {
         result
     }
 
-    /// Records the heddle network that backs a swarm network on this node. A host outside a cluster also creates that network.
+    /// Records the heddle network that backs a swarm network on this node. A host outside a cluster
+    /// also creates that network.
     pub(super) async fn create_swarm_network(&self, mut request: CreateNetwork) -> Result<()> {
         let mut admits_ipv6 = request.v6.iter().flatten().next().is_some();
         if let Some(generic_options) = request.options.get_mut(options::GENERIC_OPTIONS_KEY) {
@@ -189,8 +197,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns when this host's network has `settings`, so that they apply to a container's first packet. If this host may not change the
-    /// network, a manager does.
+    /// Returns when this host's network has `settings`, so that they apply to a container's first
+    /// packet. If this host may not change the network, a manager does.
     async fn apply_late_settings(
         &self,
         mut network: Network,
@@ -215,7 +223,8 @@ impl Driver {
         Ok(())
     }
 
-    /// The recorded reason why this node has failed to join heddle's cluster; `None` if there is none or the node is a member.
+    /// The recorded reason why this node has failed to join heddle's cluster; `None` if there is
+    /// none or the node is a member.
     async fn enrolment_error(&self) -> Result<Option<String>> {
         let reason = fs::read_to_string(self.state.directory().join(ENROLMENT_ERROR_FILE));
         let Ok(reason) = reason else { return Ok(None) };
@@ -223,8 +232,8 @@ impl Driver {
     }
 }
 
-/// Waits for a new swarm node to join heddle's cluster. A network created before the join would be local to
-/// the host, and its removal with its last task would interrupt its published ports.
+/// Waits for a new swarm node to join heddle's cluster. A network created before the join would be
+/// local to the host, and its removal with its last task would interrupt its published ports.
 async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     let expects_cluster = env::var_os(EXPECT_CLUSTER_VAR).is_some();
@@ -234,7 +243,8 @@ async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()
     Ok(())
 }
 
-/// Whether an existing network has the requested driver, VNI, encryption and subnets, as when a previous swarm leader allocated it.
+/// Whether an existing network has the requested driver, VNI, encryption and subnets, as when a
+/// previous swarm leader allocated it.
 fn matches_request(existing: &Network, requested: &Network) -> bool {
     let subnet_set = |network: &Network| network.subnets.iter().copied().collect::<BTreeSet<_>>();
     existing.driver == requested.driver

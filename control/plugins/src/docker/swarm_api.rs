@@ -1,4 +1,5 @@
-//! Client for the daemon's `/v1/swarm` API, and for the `/v1/cluster` requests that keep the membership in line with a swarm.
+//! Client for the daemon's `/v1/swarm` API, and for the `/v1/cluster` requests that keep the
+//! membership in line with a swarm.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +17,8 @@ type Result<T> = std::result::Result<T, Error>;
 /// The response of `GET /v1/swarm`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Status {
-    /// The revision of the cluster's service list; `None` if services are owned by single hosts instead of the cluster.
+    /// The revision of the cluster's service list; `None` if services are owned by single hosts
+    /// instead of the cluster.
     pub(super) revision: Option<u64>,
     pub(super) members: Vec<Member>,
     /// This host's current cluster address, which the managers may not have confirmed yet.
@@ -65,7 +67,8 @@ pub(super) struct SwarmService {
     pub(super) spec: ServiceSpec,
 }
 
-/// Swarm services by their names in heddle. `None` leaves the service's current definition unchanged.
+/// Swarm services by their names in heddle. `None` leaves the service's current definition
+/// unchanged.
 pub(super) type Services = BTreeMap<String, Option<SwarmService>>;
 
 /// The response of `GET /v1/swarm/services`.
@@ -136,7 +139,8 @@ pub(super) async fn definitions(client: &AsyncClient) -> Result<Definitions> {
     Ok(serde_json::from_value(client.call(Method::GET, "/v1/swarm/services", None).await?)?)
 }
 
-/// Submits a swarm's services to the cluster. `revision` must come from a [`status`] call made before the services were read from Docker.
+/// Submits a swarm's services to the cluster. `revision` must come from a [`status`] call made
+/// before the services were read from Docker.
 pub(super) async fn submit_services(
     client: &AsyncClient,
     swarm: &str,
@@ -151,7 +155,8 @@ pub(super) async fn set_address(client: &AsyncClient, address: Option<IpAddr>) -
     put_swarm(client, "address", &json!({ "address": address })).await
 }
 
-/// Where the swarm sends the overlay traffic for this host. The default is that of a host outside a swarm.
+/// Where the swarm sends the overlay traffic for this host. The default is that of a host outside a
+/// swarm.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct DataPath {
     pub(super) address: Option<IpAddr>,

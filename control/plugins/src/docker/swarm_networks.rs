@@ -1,5 +1,6 @@
-//! Keeps heddle's networks in line with the swarm's list of networks. It runs on every manager, because the driver's calls go only to the
-//! leader of the moment, and tell neither whether a network is internal nor who chose its subnet.
+//! Keeps heddle's networks in line with the swarm's list of networks. It runs on every manager,
+//! because the driver's calls go only to the leader of the moment, and tell neither whether a
+//! network is internal nor who chose its subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,12 +16,13 @@ use super::engine::Engine;
 use super::engine_objects::Network;
 use super::swarm_options::{HOST_ROUTE_OPTION, LateSettings};
 
-/// How long a network must be missing from the list before it is removed. When its request to the leader fails, the engine lists only its
-/// local networks and reports no error.
+/// How long a network must be missing from the list before it is removed. When its request to the
+/// leader fails, the engine lists only its local networks and reports no error.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the networks of an unchanged list are compared again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the name of a removed network is remembered. A host creates the network again for as long as a task on it is stopping.
+/// How long the name of a removed network is remembered. A host creates the network again for as
+/// long as a task on it is stopping.
 const NAME_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// After a request for all tasks, the next one waits for its duration times this factor.
 const TASK_BACKOFF_FACTOR: u32 = 10;
@@ -29,18 +31,22 @@ const TASK_BACKOFF_FACTOR: u32 = 10;
 pub(super) struct SwarmNetworks {
     engine: Engine,
     client: AsyncClient,
-    /// Whether the swarm chose the subnet, by network ID. It is unknown until the network has had a task.
+    /// Whether the swarm chose the subnet, by network ID. It is unknown until the network has had a
+    /// task.
     is_swarm_subnet: BTreeMap<String, bool>,
     next_task_request: Instant,
     /// When each network was last compared with heddle's, by ID.
     checked: BTreeMap<String, Instant>,
-    /// When each network whose name derives from its ID was last listed. A cluster with older members cannot store the key `swarm`.
+    /// When each network whose name derives from its ID was last listed. A cluster with older
+    /// members cannot store the key `swarm`.
     last_listed: BTreeMap<String, Instant>,
-    /// heddle's networks that the list lacks: since when for those of this swarm, and `None` for others.
+    /// heddle's networks that the list lacks: since when for those of this swarm, and `None` for
+    /// others.
     unlisted: BTreeMap<String, Option<Instant>>,
 }
 
-/// A task, with the networks as their users specified them. No other object of the engine's API has that.
+/// A task, with the networks as their users specified them. No other object of the engine's API has
+/// that.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Task {
@@ -86,8 +92,9 @@ impl SwarmNetworks {
         }
     }
 
-    /// Updates and removes heddle's networks after `listed`, the networks of the swarm with the ID `swarm`. It sends at most one request
-    /// to the swarm's leader. What fails is tried again by a later call.
+    /// Updates and removes heddle's networks after `listed`, the networks of the swarm with the ID
+    /// `swarm`. It sends at most one request to the swarm's leader. What fails is tried again by a
+    /// later call.
     pub(super) async fn reconcile(&mut self, swarm: &str, listed: &[Network]) {
         let ids: BTreeSet<_> = listed.iter().map(|network| &network.id).collect();
         self.is_swarm_subnet.retain(|id, _| ids.contains(id));

@@ -1,5 +1,5 @@
-//! A swarm's services and tasks as the Docker Engine API lists them, with the fields that heddle uses.
-//! [`translate`](super::translate) accounts for the others.
+//! A swarm's services and tasks as the Docker Engine API lists them, with the fields that heddle
+//! uses. [`translate`](super::translate) accounts for the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -144,7 +144,8 @@ impl Service {
 }
 
 impl TaskSpec {
-    /// The time from the stop signal to SIGKILL. A negative value means that the engine waits for ever.
+    /// The time from the stop signal to SIGKILL. A negative value means that the engine waits for
+    /// ever.
     pub(super) fn grace_period(&self) -> Duration {
         match self.container_spec.grace_period_ns.map(u64::try_from) {
             None => DEFAULT_GRACE_PERIOD,

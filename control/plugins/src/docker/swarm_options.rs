@@ -1,5 +1,5 @@
-//! Reads a swarm network's settings as Docker's overlay driver does (moby, `libnetwork/drivers/overlay`), where that differs from the
-//! drivers of local networks.
+//! Reads a swarm network's settings as Docker's overlay driver does (moby,
+//! `libnetwork/drivers/overlay`), where that differs from the drivers of local networks.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use super::options::{MTU_KEY, OptionError};
 
 /// The option that asks for a host route to a subnet that the swarm chose.
 pub(super) const HOST_ROUTE_OPTION: &str = "host_route";
-/// The options of a swarm network that are no keys of `[[network]]`. heddle never hides a client's address, which is the purpose of
-/// `dsr`, and the engine itself sends the announcements.
+/// The options of a swarm network that are no keys of `[[network]]`. heddle never hides a client's
+/// address, which is the purpose of `dsr`, and the engine itself sends the announcements.
 const OTHER_OPTIONS: [&str; 4] = [
     HOST_ROUTE_OPTION,
     "dsr",
@@ -40,7 +40,8 @@ impl LateSettings {
         if self.is_internal && !network.internal {
             patch.insert("internal".to_owned(), true.into());
         }
-        // Without an IPv6 subnet, each engine uses a prefix of its own. The network cannot have those addresses, and would drop them.
+        // Without an IPv6 subnet, each engine uses a prefix of its own. The network cannot have
+        // those addresses, and would drop them.
         let has_ipv6_subnet = network.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         let has_anti_spoof = network.keys.get("anti_spoof") != Some(&Value::Bool(false));
         if self.admits_ipv6 && !has_ipv6_subnet && has_anti_spoof {
@@ -50,11 +51,13 @@ impl LateSettings {
     }
 }
 
-/// Rewrites the overlay driver's options as heddle's own, which the plugins of all versions read alike.
+/// Rewrites the overlay driver's options as heddle's own, which the plugins of all versions read
+/// alike.
 pub(super) fn normalize(options: &mut Options, has_ipv6_underlay: bool) -> Result<(), OptionError> {
     let mut is_encrypted = false;
     if let Some(value) = options.get_mut("encrypted") {
-        // The overlay driver ignores the value. Only those that heddle has always read as false stay so.
+        // The overlay driver ignores the value. Only those that heddle has always read as false
+        // stay so.
         is_encrypted = flag("encrypted", &text(value)).unwrap_or(true);
         if is_encrypted {
             *value = "true".into();

@@ -1,5 +1,5 @@
-//! Announces this node's swarm tasks as backends. It follows the local engine's container events, so
-//! it needs no manager. While the engine is down, the last announcement stays in force.
+//! Announces this node's swarm tasks as backends. It follows the local engine's container events,
+//! so it needs no manager. While the engine is down, the last announcement stays in force.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,14 +21,15 @@ const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// The length of the swarm's IDs.
 pub(super) const ID_LEN: usize = 25;
-/// How long a task drains after its stop signal. If the swarm has sent the signal, its managers have given notice by then. If an operator
-/// has and the task keeps running, it gets clients again.
+/// How long a task drains after its stop signal. If the swarm has sent the signal, its managers
+/// have given notice by then. If an operator has and the task keeps running, it gets clients again.
 const SIGNAL_DRAIN_TIME: Duration = Duration::from_secs(15);
 /// The interval at which the containers are listed again even if no event has arrived.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The containers that have exited or received their stop signal, by ID, with the time until which that makes them drain.
+/// The containers that have exited or received their stop signal, by ID, with the time until which
+/// that makes them drain.
 type Stopping = BTreeMap<String, Instant>;
 
 #[derive(Deserialize)]
@@ -44,8 +45,8 @@ struct StopSettings {
     stop_signal: String,
 }
 
-/// Follows this node's tasks. Docker Engine answers slowly about a container that is stopping, so events, lists and announcements do
-/// not wait for each other.
+/// Follows this node's tasks. Docker Engine answers slowly about a container that is stopping, so
+/// events, lists and announcements do not wait for each other.
 #[derive(Default)]
 struct LocalTasks {
     known: watch::Sender<Known>,
@@ -68,7 +69,8 @@ pub(super) async fn report_tasks(engine: Engine, client: AsyncClient) {
     retry_event_stream("announce this node's swarm tasks", follow).await;
 }
 
-/// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct error once.
+/// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct
+/// error once.
 pub(super) async fn retry_event_stream(
     purpose: &str,
     mut follow: impl AsyncFnMut() -> Result<(), SyncError>,
@@ -184,8 +186,9 @@ pub(super) async fn wait_until_no_tasks(engine: &Engine) {
     }
 }
 
-/// The ID of the service whose task a container is. The swarm's labels alone prove nothing, because an image passes them on, as after
-/// `docker commit`. An image cannot choose its container's name, which the swarm ends with the task's ID.
+/// The ID of the service whose task a container is. The swarm's labels alone prove nothing, because
+/// an image passes them on, as after `docker commit`. An image cannot choose its container's name,
+/// which the swarm ends with the task's ID.
 fn service_of(container: &Container) -> Option<&String> {
     let labels = container.labels.as_ref()?;
     let task = labels.get(TASK_LABEL).filter(|id| id.len() == ID_LEN)?;
@@ -193,7 +196,8 @@ fn service_of(container: &Container) -> Option<&String> {
     labels.get(SERVICE_LABEL).filter(|_| container.names.iter().any(|name| name.ends_with(&suffix)))
 }
 
-/// Describes a swarm task's container to the daemon, with one entry per network. The daemon ignores entries for other drivers' networks.
+/// Describes a swarm task's container to the daemon, with one entry per network. The daemon ignores
+/// entries for other drivers' networks.
 fn container_tasks(container: &Container, stopping: &Stopping) -> Vec<Task> {
     let Some(service) = service_of(container) else { return Vec::new() };
     let status = &container.status;

@@ -21,7 +21,8 @@ const PODMAN_DOMAIN: &str = ".dns.podman";
 /// A random number generator, whose output must be unpredictable.
 pub(super) type Random<'r> = &'r mut dyn FnMut() -> u16;
 
-/// Answers a query from the zones of the networks in `scope`; `None` if heddle is not authoritative for the name.
+/// Answers a query from the zones of the networks in `scope`; `None` if heddle is not authoritative
+/// for the name.
 pub fn answer(
     zones: &Zones,
     scope: &[SegmentId],
@@ -34,7 +35,8 @@ pub fn answer(
     }
     if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
         let response = zones.find(scope, name).map(|hit| address_response(&hit, question, random));
-        // An unknown `.dns.podman` name gets NXDOMAIN unless upstreams are configured, which may be Podman's own DNS server.
+        // An unknown `.dns.podman` name gets NXDOMAIN unless upstreams are configured, which may be
+        // Podman's own DNS server.
         let nxdomain_is_final = zones.upstreams(scope).flatten().is_none();
         return response.or_else(|| nxdomain_is_final.then(|| nxdomain(&question.name)));
     }
@@ -120,7 +122,8 @@ fn fqdn(name: &str) -> Name {
     name
 }
 
-/// Converts a DNS name to lower-case text; `None` if it contains characters that are invalid in configured names.
+/// Converts a DNS name to lower-case text; `None` if it contains characters that are invalid in
+/// configured names.
 pub(super) fn lowercase_name(name: &Name) -> Option<String> {
     let mut text = String::with_capacity(name.len());
     for label in name.iter() {

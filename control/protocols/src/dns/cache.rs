@@ -12,7 +12,8 @@ use hickory_proto::rr::{DNSClass, LowerName, RData, RecordType};
 use super::message::{Request, Response};
 
 const MAX_CACHE_BYTES: usize = 8 << 20;
-/// The maximum number of records in a cached response, because the cost of a cache hit grows with the record count.
+/// The maximum number of records in a cached response, because the cost of a cache hit grows with
+/// the record count.
 const MAX_CACHED_RECORDS: usize = 256;
 const RECORD_OVERHEAD_BYTES: usize = 512;
 const ENTRY_OVERHEAD_BYTES: usize = 512;
@@ -24,7 +25,8 @@ const MAX_NEGATIVE_TTL: u32 = 300;
 /// A cache key: the question, its DNSSEC flags and the upstream resolvers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// The upstream resolvers. They are part of the key, because different upstreams may give different responses.
+    /// The upstream resolvers. They are part of the key, because different upstreams may give
+    /// different responses.
     pub upstreams: Arc<[SocketAddr]>,
     name: LowerName,
     record_type: RecordType,
@@ -50,7 +52,8 @@ impl Key {
     }
 }
 
-/// A size-bounded cache of upstream responses. When it is full, it evicts the responses that expire first.
+/// A size-bounded cache of upstream responses. When it is full, it evicts the responses that expire
+/// first.
 #[derive(Debug, Default)]
 pub struct Cache {
     entries: HashMap<Key, Entry>,

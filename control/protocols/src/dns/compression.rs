@@ -1,5 +1,5 @@
-//! Appends records to a DNS message, with name compression (RFC 1035, 4.1.4). hickory compresses only the
-//! first 120 names of a message, so a large answer would no longer fit.
+//! Appends records to a DNS message, with name compression (RFC 1035, 4.1.4). hickory compresses
+//! only the first 120 names of a message, so a large answer would no longer fit.
 
 use std::collections::HashMap;
 

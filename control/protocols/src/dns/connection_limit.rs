@@ -1,7 +1,7 @@
 //! Limits on DNS connections over TCP, shared fairly between clients.
 //!
-//! A new connection is always accepted. At a limit, a connection of the client with the most connections is closed, so no client can
-//! displace one that has fewer (RFC 7766, 6.2.2 and 10).
+//! A new connection is always accepted. At a limit, a connection of the client with the most
+//! connections is closed, so no client can displace one that has fewer (RFC 7766, 6.2.2 and 10).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -50,7 +50,8 @@ impl ConnectionLimit {
 mod tests {
     use super::*;
 
-    /// The connection evicted for `client`. `connections` has a letter per connection, oldest first: its client, in upper case if busy.
+    /// The connection evicted for `client`. `connections` has a letter per connection, oldest
+    /// first: its client, in upper case if busy.
     fn evicted_index(client: char, connections: &str) -> Option<u64> {
         let usages = (0..).zip(connections.chars()).map(|(index, letter)| {
             let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());

@@ -1,10 +1,11 @@
 //! Puts heddle in front of Docker Engine's resolver in one container.
 //!
-//! The engine DNATs 127.0.0.11:53 to random ports. An nftables table exempts the container's queries from conntrack, so they keep port 53
-//! and reach [heddle's sockets](super::netns_sockets). Only the queries of the relay socket are still translated.
+//! The engine DNATs 127.0.0.11:53 to random ports. An nftables table exempts the container's
+//! queries from conntrack, so they keep port 53 and reach [heddle's sockets](super::netns_sockets).
+//! Only the queries of the relay socket are still translated.
 //!
-//! The table ends with its descriptor, so the engine answers again when heddle has stopped. Where a policy forbids that, the
-//! [guard](netdev::resolver_guard) stays.
+//! The table ends with its descriptor, so the engine answers again when heddle has stopped. Where a
+//! policy forbids that, the [guard](netdev::resolver_guard) stays.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -51,7 +52,8 @@ impl EngineResolver {
         [self.relay.as_fd(), self.table.as_fd()]
     }
 
-    /// Gives the relay a new source port. After the engine's restart, conntrack still translates the old one to a closed port.
+    /// Gives the relay a new source port. After the engine's restart, conntrack still translates
+    /// the old one to a closed port.
     pub(super) fn reconnect(&self) -> io::Result<()> {
         rustix::net::connect_unspec(&self.relay)?;
         self.relay.connect(RESOLVER_ADDRESS.into())

@@ -1,4 +1,5 @@
-//! A bounded queue that serves its clients in turn, so that one client's backlog does not delay another.
+//! A bounded queue that serves its clients in turn, so that one client's backlog does not delay
+//! another.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;

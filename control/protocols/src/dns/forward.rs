@@ -3,8 +3,8 @@
 //!
 //! Upstreams are queried in order, as in glibc (`resolv/res_send.c`), because they may know
 //! different names. The next one is added when the last one fails or after a delay. Unlike glibc,
-//! the delay is short enough to reach all upstreams before the client times out, and a slow upstream
-//! can still answer after the next one has been queried.
+//! the delay is short enough to reach all upstreams before the client times out, and a slow
+//! upstream can still answer after the next one has been queried.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -19,16 +19,20 @@ use super::message::{Request, Response, edns_record};
 use crate::deadlines::Deadlines;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for an upstream before the next upstream is queried. It allows for one retransmission.
+/// How long to wait for an upstream before the next upstream is queried. It allows for one
+/// retransmission.
 const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
-/// The time within which all upstreams are queried. With more than three upstreams, it shortens [`FAILOVER_DELAY`].
+/// The time within which all upstreams are queried. With more than three upstreams, it shortens
+/// [`FAILOVER_DELAY`].
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
-/// The cache lifetime, in seconds, of a fallback upstream's response, which the preferred upstream might contradict.
+/// The cache lifetime, in seconds, of a fallback upstream's response, which the preferred upstream
+/// might contradict.
 const FALLBACK_TTL: u32 = 30;
 /// Longest wait for upstreams: most clients retry after five seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) const MAX_QUERIES_PER_CLIENT: usize = 256;
-/// The maximum number of clients that wait for a response is this factor times the limit on in-flight queries.
+/// The maximum number of clients that wait for a response is this factor times the limit on
+/// in-flight queries.
 const WAITERS_PER_QUERY: usize = 4;
 
 /// The in-flight upstream queries. `C` identifies a client, and `W` holds what is needed to reply
@@ -73,7 +77,8 @@ pub enum QueryOutcome<W> {
     Known(W, Response),
     /// An identical query is already in flight, and the client will get its response.
     Waits,
-    /// A new upstream query with this number has started; the caller must send its [`Forwarder::messages`].
+    /// A new upstream query with this number has started; the caller must send its
+    /// [`Forwarder::messages`].
     Begun(u64),
     /// A limit on in-flight queries has been reached.
     Crowded(W),
@@ -88,7 +93,8 @@ pub enum UpstreamOutcome<W> {
     Truncated,
     /// The upstream does not support EDNS: repeat the query without it.
     Simpler,
-    /// The upstream failed, but others remain; [`Forwarder::messages`] may now include a query to the next one.
+    /// The upstream failed, but others remain; [`Forwarder::messages`] may now include a query to
+    /// the next one.
     Useless,
     /// The query is complete: send this response to these waiters.
     Over(Vec<W>, Response),
@@ -97,7 +103,8 @@ pub enum UpstreamOutcome<W> {
 /// An expired timer of an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueryTimer<W> {
-    /// Send this query's [`Forwarder::messages`], which are retransmissions or go to the next upstream.
+    /// Send this query's [`Forwarder::messages`], which are retransmissions or go to the next
+    /// upstream.
     Again(u64),
     /// The query with this number has timed out.
     Over(u64, Vec<W>),
@@ -169,8 +176,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         QueryOutcome::Begun(self.last_query_id)
     }
 
-    /// The messages to send for a query, each with its upstream's index and address. There is one for every upstream that has been tried so
-    /// far and has not failed.
+    /// The messages to send for a query, each with its upstream's index and address. There is one
+    /// for every upstream that has been tried so far and has not failed.
     pub fn messages(&self, query: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
         let upstreams = query.key.upstreams.iter().zip(&query.upstream_options).enumerate();
@@ -272,7 +279,8 @@ impl<C, W> InFlightQuery<C, W> {
         self.started_at.saturating_add(QUERY_TIMEOUT)
     }
 
-    /// Starts querying the upstreams whose failover delay has passed, and returns the time of the next timer.
+    /// Starts querying the upstreams whose failover delay has passed, and returns the time of the
+    /// next timer.
     fn advance_failover(&mut self, now: Duration) -> Duration {
         while self.next_failover().is_some_and(|start| start <= now) {
             self.queried_upstreams += 1;
@@ -281,7 +289,8 @@ impl<C, W> InFlightQuery<C, W> {
         self.next_failover().map_or(retry_at, |start| start.min(retry_at))
     }
 
-    /// When to query the next upstream, unless a failure triggers that sooner; `None` if all upstreams have been queried.
+    /// When to query the next upstream, unless a failure triggers that sooner; `None` if all
+    /// upstreams have been queried.
     fn next_failover(&self) -> Option<Duration> {
         let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
         let next_index =
@@ -299,8 +308,8 @@ impl<C, W> InFlightQuery<C, W> {
         }
     }
 
-    /// The maximum cache lifetime of a response, in seconds. It is short for a fallback upstream, so that a brief outage of the preferred
-    /// upstream does not hide names that only it knows.
+    /// The maximum cache lifetime of a response, in seconds. It is short for a fallback upstream,
+    /// so that a brief outage of the preferred upstream does not hide names that only it knows.
     fn max_ttl(&self, upstream: usize, response: &Response) -> u32 {
         let is_preferred_upstream_pending =
             self.upstream_options.iter().take(upstream).any(Option::is_some);
@@ -323,7 +332,8 @@ impl<C, W> InFlightQuery<C, W> {
         message
     }
 
-    /// Turns EDNS off for an upstream if its error code suggests a lack of EDNS support (RFC 6891, 7). Returns whether to retry.
+    /// Turns EDNS off for an upstream if its error code suggests a lack of EDNS support (RFC 6891,
+    /// 7). Returns whether to retry.
     fn disable_edns(&mut self, upstream: usize, code: ResponseCode) -> bool {
         let may_be_edns_error = [ResponseCode::FormErr, ResponseCode::NotImp].contains(&code);
         match self.upstream_options.get_mut(upstream) {

@@ -19,7 +19,8 @@ const RING_CAPACITY: usize = 1024;
 pub struct GatewayClient {
     /// The host stack's port in the client's network.
     pub host: PortId,
-    /// The network's unique number, which prevents delivering a late response to a newer network with the same port ID.
+    /// The network's unique number, which prevents delivering a late response to a newer network
+    /// with the same port ID.
     pub network: u64,
     /// The client's address.
     pub client: SocketAddr,
@@ -28,7 +29,8 @@ pub struct GatewayClient {
 }
 
 impl GatewayClient {
-    /// The [`network`](Self::network) of a query that the previous process has received. This process numbers its networks from 1.
+    /// The [`network`](Self::network) of a query that the previous process has received. This
+    /// process numbers its networks from 1.
     pub(crate) const BEFORE_START: u64 = 0;
 
     /// Tells clients apart for their shares of a ring.

@@ -1,7 +1,7 @@
 //! Finds DNS servers that other programs on this host run at a network's gateway address.
 //!
-//! heddle intercepts port 53 at a gateway, so it must forward the queries that a Linux bridge would have delivered to such a server. The
-//! servers are found in the kernel's list of UDP sockets.
+//! heddle intercepts port 53 at a gateway, so it must forward the queries that a Linux bridge would
+//! have delivered to such a server. The servers are found in the kernel's list of UDP sockets.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -35,8 +35,9 @@ pub(super) struct HostServers {
 }
 
 impl HostServer {
-    /// The upstreams for queries to this server's gateway address. The server comes first. If it is bound to a wildcard address, it may not
-    /// serve this network or IP version, so the `system` resolvers follow.
+    /// The upstreams for queries to this server's gateway address. The server comes first. If it is
+    /// bound to a wildcard address, it may not serve this network or IP version, so the `system`
+    /// resolvers follow.
     pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
         let fallbacks = system.iter().filter(|ip| self.is_wildcard && **ip != self.address);
         std::iter::once(self.address).chain(fallbacks.copied()).collect()
@@ -44,8 +45,9 @@ impl HostServer {
 }
 
 impl HostServers {
-    /// Finds another program's DNS server at one of the network's gateway addresses. An exact bind is preferred to a wildcard bind, and
-    /// then the gateway in the client's subnet to other gateways.
+    /// Finds another program's DNS server at one of the network's gateway addresses. An exact bind
+    /// is preferred to a wildcard bind, and then the gateway in the client's subnet to other
+    /// gateways.
     pub(super) fn find(
         &mut self,
         network: &Network,
@@ -90,8 +92,8 @@ impl HostServers {
     }
 }
 
-/// Whether port 53 at `address` is one of heddle's own published ports. Forwarding to it could loop, because its backend may use the
-/// gateway as its upstream.
+/// Whether port 53 at `address` is one of heddle's own published ports. Forwarding to it could
+/// loop, because its backend may use the gateway as its upstream.
 fn is_published_port(model: &Model, address: IpAddr) -> bool {
     model.services.values().flat_map(|service| &service.ports).any(|port| {
         let ip = port.published.and_then(|published| published.address);
@@ -101,13 +103,15 @@ fn is_published_port(model: &Model, address: IpAddr) -> bool {
     })
 }
 
-/// Whether the server's address is assigned to this host, which is so if the kernel selects it as the source address; no packet is sent. A
-/// query to any other address would go to another machine, or loop back to heddle through a `parent` device.
+/// Whether the server's address is assigned to this host, which is so if the kernel selects it as
+/// the source address; no packet is sent. A query to any other address would go to another machine,
+/// or loop back to heddle through a `parent` device.
 fn is_local(server: SocketAddr) -> bool {
     let source_addr = UdpSocket::bind(super::upstream::wildcard_address(server))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
     source_addr.is_ok_and(|source| source.ip() == server.ip())
 }
 
-/// The minimum interval between reads of the kernel's socket list. The list is read only when a query must be forwarded.
+/// The minimum interval between reads of the kernel's socket list. The list is read only when a
+/// query must be forwarded.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,8 +1,9 @@
-//! Records the UDP queries that wait for an upstream or for another host's records, so that the next process answers them after a crash,
-//! a restart or an upgrade.
+//! Records the UDP queries that wait for an upstream or for another host's records, so that the
+//! next process answers them after a crash, a restart or an upgrade.
 //!
-//! The journal is a memfd in the descriptor store. It consists of slots, each with a [`Record`] as JSON that a zero byte ends. Only one
-//! process writes to it: from [`Journal::take_over`] to [`Journal::release`].
+//! The journal is a memfd in the descriptor store. It consists of slots, each with a [`Record`] as
+//! JSON that a zero byte ends. Only one process writes to it: from [`Journal::take_over`] to
+//! [`Journal::release`].
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -66,7 +67,8 @@ pub(super) struct Slot {
     number: u64,
 }
 
-/// Opens the previous process's journal, or creates one. The DNS thread's sandbox does not allow that.
+/// Opens the previous process's journal, or creates one. The DNS thread's sandbox does not allow
+/// that.
 pub(super) fn open_file(store: &DescriptorStore) -> io::Result<File> {
     let key = Key::new(Kind::Dns, "journal 1");
     if let Some(descriptor) = store.claim(&key).and_then(|mut group| group.pop()) {
@@ -88,7 +90,8 @@ impl Journal {
         Self { file: Rc::new(file), writer: None }
     }
 
-    /// Makes this process the writer, unless it is already. Removes and returns the queries that are still unanswered.
+    /// Makes this process the writer, unless it is already. Removes and returns the queries that
+    /// are still unanswered.
     pub(super) fn take_over(&mut self) -> Vec<Record> {
         let mut records = Vec::new();
         if self.writer.is_some() {

@@ -32,7 +32,8 @@ pub struct Request {
     /// The question, with the client's letter case.
     pub question: Query,
     metadata: Metadata,
-    /// The DO (DNSSEC OK) flag of the EDNS record, if there is one. EDNS options are not kept: they are unused, and there may be thousands.
+    /// The DO (DNSSEC OK) flag of the EDNS record, if there is one. EDNS options are not kept: they
+    /// are unused, and there may be thousands.
     dnssec_ok: Option<bool>,
     max_response_len: usize,
 }
@@ -158,8 +159,8 @@ impl Request {
         self.encode_records(&message, &response).unwrap_or_else(|| error_response(message.metadata))
     }
 
-    /// Encodes `empty_message` with as many of the response's records as fit. A truncated response still carries records, because many
-    /// clients use it and some cannot retry over TCP.
+    /// Encodes `empty_message` with as many of the response's records as fit. A truncated response
+    /// still carries records, because many clients use it and some cannot retry over TCP.
     fn encode_records(&self, empty_message: &Message, response: &Response) -> Option<Vec<u8>> {
         let encoded = empty_message.to_vec().ok()?;
         let opt_len = if self.dnssec_ok.is_some() { OPT_RECORD_LEN } else { 0 };

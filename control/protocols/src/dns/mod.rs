@@ -72,7 +72,8 @@ use netns_listeners::NetnsListeners;
 
 pub(crate) const DNS_PORT: u16 = 53;
 const WAKER: Token = Token(0);
-/// How long the control thread waits for the DNS thread to pause. No packets are forwarded meanwhile.
+/// How long the control thread waits for the DNS thread to pause. No packets are forwarded
+/// meanwhile.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// DNS counters, written by the DNS thread.
@@ -115,7 +116,8 @@ enum Command {
     SetIncomplete(BTreeSet<u32>),
     /// Apply these configuration changes to the zones. The model is the state after the changes.
     Update(Vec<Change>, Box<Model>),
-    /// Open all missing listeners, close the sockets of an earlier process that are left over, and then drop this sender.
+    /// Open all missing listeners, close the sockets of an earlier process that are left over, and
+    /// then drop this sender.
     Listen(Sender<()>),
     /// Open and close the listeners that access control asks for, and then drop this sender.
     FollowAccess(Sender<()>),
@@ -141,7 +143,8 @@ impl DnsServer {
         Self::start_with_store(host, DescriptorStore::default())
     }
 
-    /// Like [`DnsServer::start`], and keeps the sockets at 127.0.0.11 in `store`, from which it also adopts those of an earlier process.
+    /// Like [`DnsServer::start`], and keeps the sockets at 127.0.0.11 in `store`, from which it
+    /// also adopts those of an earlier process.
     pub fn start_with_store(
         host: Arc<Bell>,
         store: DescriptorStore,
@@ -179,7 +182,8 @@ impl DnsServer {
         self.send_command(Command::Update(changes, Box::new(model.clone())));
     }
 
-    /// Waits until every container has its listener at 127.0.0.11, and closes the other sockets of an earlier process.
+    /// Waits until every container has its listener at 127.0.0.11, and closes the other sockets of
+    /// an earlier process.
     pub fn wait_for_listeners(&self) {
         let (sender, done) = channel();
         self.send_command(Command::Listen(sender));
@@ -191,14 +195,16 @@ impl DnsServer {
         &self.access
     }
 
-    /// Waits until heddle answers in the containers of Docker Engine for which [access control](Self::access) asks that, or has failed to.
+    /// Waits until heddle answers in the containers of Docker Engine for which [access
+    /// control](Self::access) asks that, or has failed to.
     pub fn wait_for_interception(&self) {
         let (sender, done) = channel();
         self.send_command(Command::FollowAccess(sender));
         let _ = done.recv();
     }
 
-    /// Leaves new queries at 127.0.0.11 to another process. Returns when the queries that the host stack has passed on are answered or forwarded.
+    /// Leaves new queries at 127.0.0.11 to another process. Returns when the queries that the host
+    /// stack has passed on are answered or forwarded.
     pub fn pause(&self) {
         let (sender, done) = channel();
         self.send_command(Command::Pause(sender));
@@ -210,7 +216,8 @@ impl DnsServer {
         self.send_command(Command::Resume);
     }
 
-    /// Sets the VNIs of the networks in which names of other hosts may still be unknown. Queries for such names are held meanwhile.
+    /// Sets the VNIs of the networks in which names of other hosts may still be unknown. Queries
+    /// for such names are held meanwhile.
     pub fn set_incomplete_networks(&self, vnis: BTreeSet<u32>) {
         self.send_command(Command::SetIncomplete(vnis));
     }

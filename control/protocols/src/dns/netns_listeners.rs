@@ -27,7 +27,8 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum number of namespaces in which one scan opens sockets, so that scanning does not delay queries.
+/// The maximum number of namespaces in which one scan opens sockets, so that scanning does not
+/// delay queries.
 const MAX_OPENS_PER_SCAN: usize = 32;
 
 /// The namespaces that should have a DNS listener, and those that have one.
@@ -35,7 +36,8 @@ const MAX_OPENS_PER_SCAN: usize = 32;
 pub(super) struct NetnsListeners {
     /// For each namespace name or path, its endpoints and the network of each.
     endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
-    /// The same for Docker's containers. They have the engine's resolver, and get a listener only if `access` asks for one.
+    /// The same for Docker's containers. They have the engine's resolver, and get a listener only
+    /// if `access` asks for one.
     engine_endpoints: BTreeMap<String, BTreeMap<String, SegmentId>>,
     access: DnsAccess,
     /// Whether the last scan has had a namespace of `engine_endpoints` to look for.
@@ -61,7 +63,8 @@ pub(super) struct NetnsListener {
     pub(super) is_paused: bool,
     /// The names or paths that its endpoints have for the namespace.
     pub(super) paths: Vec<String>,
-    /// Whether the container is kept from the engine's resolver; `None` if an earlier process may have left it either way.
+    /// Whether the container is kept from the engine's resolver; `None` if an earlier process may
+    /// have left it either way.
     is_guarded: Option<bool>,
     /// Whether the engine has answered a query for local names as only an upstream would.
     pub(super) engine_forwards_signed: bool,
@@ -145,9 +148,10 @@ impl NetnsListeners {
         self.is_paused
     }
 
-    /// The networks whose names a client of a gateway can resolve. Besides the gateway's network, a Podman container gets all its other
-    /// networks, because its resolver treats the first gateway's NXDOMAIN as final. That requires anti-spoofing, without which the source
-    /// address does not identify the container.
+    /// The networks whose names a client of a gateway can resolve. Besides the gateway's network, a
+    /// Podman container gets all its other networks, because its resolver treats the first
+    /// gateway's NXDOMAIN as final. That requires anti-spoofing, without which the source address
+    /// does not identify the container.
     pub(super) fn gateway_scope(
         &self,
         zones: &Zones,
@@ -166,7 +170,8 @@ impl NetnsListeners {
         [segment].into_iter().chain(other_segments.filter(|id| *id != segment)).collect()
     }
 
-    /// Opens listeners in new containers. Closes the listeners of removed containers, because an open socket keeps its namespace alive.
+    /// Opens listeners in new containers. Closes the listeners of removed containers, because an
+    /// open socket keeps its namespace alive.
     pub(super) fn scan(
         &mut self,
         helper: &PrivilegedHelper,
@@ -225,7 +230,8 @@ impl NetnsListeners {
         self.store.remove_unclaimed(Kind::Dns);
     }
 
-    /// Leaves the queries in all current sockets to the other process of a hot restart, or reads them again. Returns the listeners' IDs.
+    /// Leaves the queries in all current sockets to the other process of a hot restart, or reads
+    /// them again. Returns the listeners' IDs.
     pub(super) fn set_paused(&mut self, is_paused: bool) -> impl Iterator<Item = usize> {
         self.is_paused = is_paused;
         self.listeners_by_id.values_mut().for_each(|listener| listener.is_paused = is_paused);
@@ -298,7 +304,8 @@ impl NetnsListeners {
         NetnsSockets::from_descriptors(self.store.claim(&store_key(id))?)
     }
 
-    /// Opens and stores the sockets of a namespace, through the privileged helper, unless that has failed recently.
+    /// Opens and stores the sockets of a namespace, through the privileged helper, unless that has
+    /// failed recently.
     fn open_sockets(
         &mut self,
         helper: &PrivilegedHelper,
@@ -327,8 +334,9 @@ impl NetnsListeners {
         result.ok()
     }
 
-    /// The container namespaces that exist now, each with its name or path and its networks. It excludes heddle's own namespace, and those
-    /// with a network that has `dns.loopback = false`, unless a policy has to be enforced against the engine's resolver.
+    /// The container namespaces that exist now, each with its name or path and its networks. It
+    /// excludes heddle's own namespace, and those with a network that has `dns.loopback = false`,
+    /// unless a policy has to be enforced against the engine's resolver.
     fn existing_namespaces(
         &self,
         candidates: Vec<Wanted>,
@@ -404,7 +412,8 @@ impl NetnsListener {
     }
 }
 
-/// The key of a namespace's sockets. They keep the namespace alive, so no other one can get its inode number.
+/// The key of a namespace's sockets. They keep the namespace alive, so no other one can get its
+/// inode number.
 fn store_key(Identity { device, inode }: Identity) -> Key {
     Key::new(Kind::Dns, &format!("{device} {inode}"))
 }

@@ -1,9 +1,9 @@
 //! The sockets that serve 127.0.0.11:53 in one container's namespace.
 //!
-//! Binding port 53 would keep a DNS server in the container from binding it on all addresses. So the
-//! sockets have ephemeral ports, and a [`Redirect`] delivers the queries to them. All of this exists
-//! only as descriptors, which the next process gets from the descriptor store. If it has to open new
-//! ones, its redirect overrides the old sockets.
+//! Binding port 53 would keep a DNS server in the container from binding it on all addresses. So
+//! the sockets have ephemeral ports, and a [`Redirect`] delivers the queries to them. All of this
+//! exists only as descriptors, which the next process gets from the descriptor store. If it has to
+//! open new ones, its redirect overrides the old sockets.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -21,7 +21,8 @@ use super::server::SocketKind;
 use crate::udp;
 
 const BACKLOG: i32 = 1024;
-/// The UDP receive buffer size (`SO_RCVBUF`) per container. The kernel's default of 208 KiB drops part of a burst of 200 queries.
+/// The UDP receive buffer size (`SO_RCVBUF`) per container. The kernel's default of 208 KiB drops
+/// part of a burst of 200 queries.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 const SOCKET_FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
@@ -29,8 +30,8 @@ pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
     pub(super) udp_socket: UdpSocket,
     pub(super) listener: TcpListener,
-    /// The link of the redirect from port 53, and a raw socket that sends responses from that port. `None` if the sockets are bound to port 53
-    /// directly.
+    /// The link of the redirect from port 53, and a raw socket that sends responses from that port.
+    /// `None` if the sockets are bound to port 53 directly.
     redirect: Option<(OwnedFd, OwnedFd)>,
     /// Set in a container of Docker Engine.
     pub(super) engine: Option<EngineResolver>,
@@ -171,9 +172,11 @@ fn send_raw(
 
 fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::INET, kind, SOCKET_FLAGS, None)?;
-    // Accepted connections have local port 53. They inherit `SO_REUSEADDR`, so another server in the container can still bind that port.
+    // Accepted connections have local port 53. They inherit `SO_REUSEADDR`, so another server in
+    // the container can still bind that port.
     sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
-    // `SO_REUSEPORT` lets the old and the new process bind the same fixed port during a hot restart.
+    // `SO_REUSEPORT` lets the old and the new process bind the same fixed port during a hot
+    // restart.
     sockopt::set_socket_reuseport(&socket, port != 0)?;
     net::bind(&socket, &SocketAddrV4::new(*RESOLVER_ADDRESS.ip(), port))?;
     Ok(socket)

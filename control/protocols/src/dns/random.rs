@@ -3,7 +3,8 @@
 use rustix::rand::{GetRandomFlags, getrandom};
 use zerocopy::IntoBytes;
 
-/// The pool's size in 16-bit numbers: 256 bytes, the largest request that `getrandom` always fills completely.
+/// The pool's size in 16-bit numbers: 256 bytes, the largest request that `getrandom` always fills
+/// completely.
 const POOL_LEN: usize = 128;
 
 #[derive(Default)]

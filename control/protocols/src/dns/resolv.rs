@@ -113,8 +113,9 @@ pub(super) struct SystemResolvers {
 }
 
 impl SystemResolvers {
-    /// The host's resolvers, reloaded if they are older than [`RELOAD_INTERVAL`]. Even an unchanged file is parsed again, because the
-    /// interface named in an IPv6 zone may have appeared or changed its index.
+    /// The host's resolvers, reloaded if they are older than [`RELOAD_INTERVAL`]. Even an unchanged
+    /// file is parsed again, because the interface named in an IPv6 zone may have appeared or
+    /// changed its index.
     pub(super) fn upstreams(
         &mut self,
         helper: &PrivilegedHelper,
@@ -177,8 +178,8 @@ fn parse_c_integer(text: &str) -> Option<u32> {
     u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
 }
 
-/// Parses an IPv6 address with an optional zone (RFC 4007, 11): an interface name or index. The scope ID is 0 if the zone is invalid or the
-/// address needs none.
+/// Parses an IPv6 address with an optional zone (RFC 4007, 11): an interface name or index. The
+/// scope ID is 0 if the zone is invalid or the address needs none.
 fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     let address: Ipv6Addr = address.parse().ok()?;
@@ -192,7 +193,8 @@ fn lacks_zone(server: SocketAddr) -> bool {
     matches!(server, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0)
 }
 
-/// Whether a file error is permanent, such as a missing or inaccessible file, so that a retry would not help.
+/// Whether a file error is permanent, such as a missing or inaccessible file, so that a retry would
+/// not help.
 fn is_permanent(error: &io::Error) -> bool {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
     matches!(error.kind(), NotFound | PermissionDenied | IsADirectory | NotADirectory)

@@ -42,7 +42,8 @@ use super::upstream::Sockets;
 use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 
-/// The maximum number of queries read from one container, or from the gateway channel, before other sockets are polled.
+/// The maximum number of queries read from one container, or from the gateway channel, before other
+/// sockets are polled.
 const POLL_BUDGET: usize = 16;
 /// The limit on in-flight upstream queries. A low file descriptor limit reduces it.
 const MAX_IN_FLIGHT: usize = 4096;
@@ -153,7 +154,8 @@ impl Server {
 
     /// Runs until [`Command::Stop`]. `waker` wakes this thread.
     pub(super) fn run(&mut self, waker: &Bell, origin: Instant) {
-        // Read resolv.conf now, so that its unusable lines are logged at startup instead of at the first query.
+        // Read resolv.conf now, so that its unusable lines are logged at startup instead of at the
+        // first query.
         self.system_resolvers.upstreams(&self.helper, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.is_running {
@@ -226,7 +228,8 @@ impl Server {
                 self.journal.release();
             }
             Command::Resume => {
-                // Polling is edge-triggered, so it does not report the queries that arrived during the pause.
+                // Polling is edge-triggered, so it does not report the queries that arrived during
+                // the pause.
                 let kinds = [SocketKind::Datagrams, SocketKind::Listener, SocketKind::Engine];
                 let numbers = self.listeners.set_paused(false);
                 self.pending_tokens.extend(numbers.flat_map(|id| kinds.map(|kind| kind.token(id))));
@@ -450,7 +453,8 @@ impl Server {
         self.forward(upstreams, client, query, now);
     }
 
-    /// Whether the querier's rules let a query be forwarded. Logs it if they forbid that, also in an audit.
+    /// Whether the querier's rules let a query be forwarded. Logs it if they forbid that, also in
+    /// an audit.
     fn check_name(&self, PendingRequest { request, querier, .. }: &PendingRequest) -> bool {
         if querier.is_unrestricted() {
             return true;
@@ -461,7 +465,8 @@ impl Server {
         access.forwards(querier, name)
     }
 
-    /// Completes a forwarded query: closes its upstream sockets and sends the response to the waiting clients.
+    /// Completes a forwarded query: closes its upstream sockets and sends the response to the
+    /// waiting clients.
     fn finish_query(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
         self.sockets.close(query_id);
         self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));

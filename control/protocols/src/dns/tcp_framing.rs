@@ -62,7 +62,8 @@ impl DnsConnection {
         Self { stream, decoder: FrameDecoder::default(), unsent: Vec::new(), has_eof: false }
     }
 
-    /// Sends queued output, and reads from the stream. Returns the complete messages, and whether more input may be pending.
+    /// Sends queued output, and reads from the stream. Returns the complete messages, and whether
+    /// more input may be pending.
     pub(super) fn read(&mut self) -> io::Result<(Vec<Vec<u8>>, bool)> {
         self.flush()?;
         let mut chunk = [0; READ_CHUNK_BYTES];
@@ -86,7 +87,8 @@ impl DnsConnection {
         self.unsent.is_empty()
     }
 
-    /// Makes closing the connection send a TCP reset. If the socket option cannot be set, it closes normally.
+    /// Makes closing the connection send a TCP reset. If the socket option cannot be set, it closes
+    /// normally.
     pub(super) fn reset_on_close(&self) {
         let _ = rustix::net::sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
     }

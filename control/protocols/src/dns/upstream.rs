@@ -38,7 +38,8 @@ impl Sockets {
         message: &[u8],
         registry: &Registry,
     ) -> io::Result<()> {
-        // The last socket is the current one: a TCP connection, if any, is opened after the UDP socket.
+        // The last socket is the current one: a TCP connection, if any, is opened after the UDP
+        // socket.
         match self.sockets_of(key).last() {
             Some(Socket::Stream(_)) => return Ok(()),
             Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
@@ -127,7 +128,8 @@ pub(super) fn wildcard_address(server: SocketAddr) -> SocketAddr {
 fn receive_datagrams(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
     let mut bytes = [0; 4096];
     let mut messages = Vec::new();
-    // Limit the reads, so that a flood cannot stall the thread; an upstream sends only one response.
+    // Limit the reads, so that a flood cannot stall the thread; an upstream sends only one
+    // response.
     for _ in 0..16 {
         match socket.recv(&mut bytes) {
             Ok(length) => messages.push(bytes[..length].to_vec()),

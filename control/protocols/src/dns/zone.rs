@@ -91,7 +91,8 @@ impl Zones {
         self.zones.get(&segment)?.network.as_ref()
     }
 
-    /// Looks up a lower-case name in the networks of `scope`, in order. A name of the form `NAME.NETWORK` selects one of them.
+    /// Looks up a lower-case name in the networks of `scope`, in order. A name of the form
+    /// `NAME.NETWORK` selects one of them.
     pub fn find(&self, scope: &[SegmentId], name: &str) -> Option<NameMatch<'_>> {
         let zones = || scope.iter().filter_map(|segment| self.zones.get(segment));
         let entry = zones().find_map(|zone| zone.find(&self.model, name)).or_else(|| {
@@ -117,8 +118,8 @@ impl Zones {
         })
     }
 
-    /// Whether heddle is authoritative for an address's reverse lookup: the address is in a network of `scope` that has no parent device,
-    /// and so is not bridged to a physical LAN.
+    /// Whether heddle is authoritative for an address's reverse lookup: the address is in a network
+    /// of `scope` that has no parent device, and so is not bridged to a physical LAN.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
         let mut parentless_networks = networks.filter(|network| network.spec.parent.is_none());
@@ -203,7 +204,8 @@ impl Zones {
     fn remove(&mut self, owner: &NameOwner) {
         let Some(zone) = self.zones.get_mut(&owner.segment()) else { return };
         if let NameOwner::Service(service) = owner {
-            // Remove only the VIPs that still belong to this service; another service may have taken one over.
+            // Remove only the VIPs that still belong to this service; another service may have
+            // taken one over.
             for vip in &service.vips {
                 if zone.vips.get(vip).is_some_and(|holder| holder.spec.name == service.spec.name) {
                     zone.vips.remove(vip);
@@ -229,7 +231,8 @@ impl Zones {
 }
 
 impl Zone {
-    /// Looks up the endpoints and services with this name. Also returns whether the name has the `tasks.` prefix.
+    /// Looks up the endpoints and services with this name. Also returns whether the name has the
+    /// `tasks.` prefix.
     fn find(&self, model: &Model, name: &str) -> Option<(&[NameOwner], bool)> {
         let owners = self.names.get(name);
         if let Some(owners) = owners.filter(|all| all.iter().any(|one| one.is_available(model))) {
@@ -279,7 +282,8 @@ impl NameMatch<'_> {
             let addresses = service.vips.clone();
             return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
-        // In a port range, the backend's configured port maps to the range's first port, so add the offset.
+        // In a port range, the backend's configured port maps to the range's first port, so add the
+        // offset.
         let port_offset = port - listener.port;
         let named_backends = active_backends(self.model, service, listener.port)
             .filter(|backend| backend.target.is_some());
@@ -362,7 +366,8 @@ impl NameOwner {
         if let Self::Service(service) = self { Some(service) } else { None }
     }
 
-    /// Whether it may get new connections. An endpoint of a dead host stays in the model only for those that exist.
+    /// Whether it may get new connections. An endpoint of a dead host stays in the model only for
+    /// those that exist.
     fn is_available(&self, model: &Model) -> bool {
         let Self::Remote(remote) = self else { return true };
         model.peer_avoidance(&remote.spec.peer) != Some(Avoidance::Always)

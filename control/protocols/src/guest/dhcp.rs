@@ -1,4 +1,5 @@
-//! DHCP for IPv4 (RFC 2131): a server with one fixed address per guest, and the reading of leases that a LAN's server grants.
+//! DHCP for IPv4 (RFC 2131): a server with one fixed address per guest, and the reading of leases
+//! that a LAN's server grants.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -29,7 +30,8 @@ const RENEWAL_TIME: u8 = 58;
 const MAGIC_COOKIE: u32 = 0x6382_5363;
 /// The length of a reply, which every client accepts (RFC 2131, 2).
 const REPLY_LEN: usize = 548;
-/// The server's address in a subnet without a gateway. Renewals to it are intercepted on their way to the router.
+/// The server's address in a subnet without a gateway. Renewals to it are intercepted on their way
+/// to the router.
 const LINK_LOCAL_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 67);
 
 /// A message of a client or a server.
@@ -82,8 +84,9 @@ impl Message {
         self.frame
     }
 
-    /// Whether this is a request in which a guest names only its own addresses. A DHCPREQUEST may name another IP address, so
-    /// that the server can confirm or refuse a lease that heddle does not know.
+    /// Whether this is a request in which a guest names only its own addresses. A DHCPREQUEST may
+    /// name another IP address, so that the server can confirm or refuse a lease that heddle does
+    /// not know.
     pub fn is_request_of(&self, mac: MacAddr, addresses: &[IpNet]) -> bool {
         let is_own =
             |ip: IpAddr| ip.is_unspecified() || addresses.iter().any(|net| net.addr() == ip);

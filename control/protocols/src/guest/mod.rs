@@ -1,5 +1,6 @@
-//! The protocols by which a virtual machine gets its addresses and migrates. The host stack's thread parses the frames, and the control
-//! thread builds the replies. Nothing here keeps state: a guest always gets the addresses of its endpoint.
+//! The protocols by which a virtual machine gets its addresses and migrates. The host stack's
+//! thread parses the frames, and the control thread builds the replies. Nothing here keeps state: a
+//! guest always gets the addresses of its endpoint.
 
 pub mod dhcp;
 pub mod dhcp6;
@@ -22,7 +23,8 @@ pub use settings::Settings;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Event {
-    /// The guest's port. For a notice, the host stack's port in the network, or else the ingress port.
+    /// The guest's port. For a notice, the host stack's port in the network, or else the ingress
+    /// port.
     pub subject: PortId,
     /// The ingress port.
     pub from: PortId,

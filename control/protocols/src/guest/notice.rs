@@ -1,5 +1,6 @@
-//! The notices that heddle hosts send on a LAN or through tunnels. A notice is a JSON object in a frame for [`NOTICE_GROUP`], padded with
-//! zeroes. Unknown kinds and keys are ignored. Times are relative, so hosts need no common clock.
+//! The notices that heddle hosts send on a LAN or through tunnels. A notice is a JSON object in a
+//! frame for [`NOTICE_GROUP`], padded with zeroes. Unknown kinds and keys are ignored. Times are
+//! relative, so hosts need no common clock.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub enum Notice {
         mac: [u8; 6],
         /// The time since its arrival.
         age: Duration,
-        /// The time of that arrival by the sender's clock. A receiver uses it only to recognise a repeated notice.
+        /// The time of that arrival by the sender's clock. A receiver uses it only to recognise a
+        /// repeated notice.
         arrived: Duration,
     },
     /// The DHCP lease of a guest that is or was on the sending host.

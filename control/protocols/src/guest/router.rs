@@ -1,4 +1,5 @@
-//! Router advertisements (RFC 4861, 4.2). They refer the guest to DHCPv6, since anti-spoofing would drop an address that it chose itself.
+//! Router advertisements (RFC 4861, 4.2). They refer the guest to DHCPv6, since anti-spoofing would
+//! drop an address that it chose itself.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
@@ -39,7 +40,8 @@ pub fn solicitation(mac: MacAddr) -> Vec<u8> {
     icmpv6_frame(mac, Ipv6Addr::UNSPECIFIED, ALL_ROUTERS, &mut message)
 }
 
-/// The advertisement for one guest. It offers a default route only where heddle's gateway is the router.
+/// The advertisement for one guest. It offers a default route only where heddle's gateway is the
+/// router.
 pub fn advertisement(settings: &Settings) -> Vec<u8> {
     let is_router = settings.router.is_some() && settings.router == settings.gateway;
     // RFC 8319 allows the field's whole range.

@@ -6,7 +6,8 @@ use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 use model::{Endpoint, Network};
 
-/// How long addresses are valid, and when a guest renews them, in seconds. A guest so keeps them for a day while heddle is down.
+/// How long addresses are valid, and when a guest renews them, in seconds. A guest so keeps them
+/// for a day while heddle is down.
 pub(super) const LEASE_SECS: u32 = 25 * 3600;
 pub(super) const RENEW_SECS: u32 = 3600;
 

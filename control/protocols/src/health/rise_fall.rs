@@ -17,8 +17,8 @@ pub struct RiseFall {
 }
 
 impl RiseFall {
-    /// Creates the state, initially up or down according to `is_up`. `seed` sets the first check's offset within the interval, which
-    /// spreads the checks of many backends.
+    /// Creates the state, initially up or down according to `is_up`. `seed` sets the first check's
+    /// offset within the interval, which spreads the checks of many backends.
     pub fn new(rule: &Health, is_up: bool, seed: u32, now: Duration) -> Self {
         let interval = rule.interval.duration();
         let next_check =
@@ -36,7 +36,8 @@ impl RiseFall {
         self.is_up
     }
 
-    /// Records that a check starts now, and schedules the next one. Checks keep their phase in the interval, and missed ones are skipped.
+    /// Records that a check starts now, and schedules the next one. Checks keep their phase in the
+    /// interval, and missed ones are skipped.
     pub fn ask(&mut self, now: Duration) {
         let missed_intervals =
             now.saturating_sub(self.next_check).as_nanos() / self.interval.as_nanos().max(1);

@@ -1,5 +1,5 @@
-//! Passes IGMP and MLD messages, guests' frames and peers' convergence probes from the host stack's thread to the control thread. Also queues the frames
-//! that the control thread sends.
+//! Passes IGMP and MLD messages, guests' frames and peers' convergence probes from the host stack's
+//! thread to the control thread. Also queues the frames that the control thread sends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ pub struct MembershipEvent {
     pub heard: ReceivedMessage,
 }
 
-/// A convergence probe: a frame with which a peer tests that an endpoint is reachable through the tunnel, or the reply to such a probe.
+/// A convergence probe: a frame with which a peer tests that an endpoint is reachable through the
+/// tunnel, or the reply to such a probe.
 #[derive(Debug)]
 pub struct ProbeEvent {
     /// The host stack's port in the network.

@@ -18,7 +18,8 @@ use crate::dns::DNS_PORT;
 pub(super) struct FrameInfo<'f> {
     pub(super) src_mac: MacAddr,
     pub(super) class: Class,
-    /// The source and destination IP addresses. `None` for ARP, which needs no neighbour hint because smoltcp learns the sender from it.
+    /// The source and destination IP addresses. `None` for ARP, which needs no neighbour hint
+    /// because smoltcp learns the sender from it.
     pub(super) addresses: Option<[IpAddr; 2]>,
     pub(super) payload: &'f [u8],
 }
@@ -84,8 +85,8 @@ fn classify_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     Some((class, Some([ip.src_addr().into(), ip.dst_addr().into()]), ip.payload()))
 }
 
-/// Whether `address` is a unicast address in one of the network's subnets, other than the gateway's own. The code that handles admitted
-/// frames relies on this check.
+/// Whether `address` is a unicast address in one of the network's subnets, other than the gateway's
+/// own. The code that handles admitted frames relies on this check.
 fn is_on_link(config: &GatewayConfig, address: IpAddr) -> bool {
     let is_gateway = config.addresses.iter().any(|net| net.addr() == address);
     let is_broadcast = |net: &IpNet| {

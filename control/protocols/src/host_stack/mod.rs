@@ -18,13 +18,14 @@
 //! No worker waits for this thread: a full punt ring is a counted drop, and forwarding continues
 //! while the thread is slow or gone.
 //!
-//! Punts are rate-limited per network, and a worker wakes the thread once per batch. An ingress filter
-//! (complete headers, an on-link source) and a quota per traffic class precede the TCP/IP stack, which
-//! is created with the network's first packet. Output frames come from the thread's own pool.
+//! Punts are rate-limited per network, and a worker wakes the thread once per batch. An ingress
+//! filter (complete headers, an on-link source) and a quota per traffic class precede the TCP/IP
+//! stack, which is created with the network's first packet. Output frames come from the thread's
+//! own pool.
 //!
 //! A network is removed in this order: the tables drop the host stack's port; the thread drains its
-//! rings, leaves the network and confirms; the workers process their pending messages and forget the
-//! port. Only then can the port's ID be reused.
+//! rings, leaves the network and confirms; the workers process their pending messages and forget
+//! the port. Only then can the port's ID be reused.
 
 mod control_messages;
 mod filter;
@@ -110,7 +111,8 @@ pub struct Counters {
     pub drops: Drops,
 }
 
-/// The rings on which workers punt packets to the host stack, and the host thread's waker. Both are created before the threads start.
+/// The rings on which workers punt packets to the host stack, and the host thread's waker. Both are
+/// created before the threads start.
 #[derive(Debug)]
 pub struct Wiring {
     poll: Poll,
@@ -139,8 +141,8 @@ impl Wiring {
     }
 }
 
-/// A host stack without a thread, which the caller polls together with one worker's engine. It is deterministic: the same packets at the
-/// same times give the same replies.
+/// A host stack without a thread, which the caller polls together with one worker's engine. It is
+/// deterministic: the same packets at the same times give the same replies.
 pub struct SteppedHost(Stack);
 
 impl SteppedHost {
@@ -152,7 +154,8 @@ impl SteppedHost {
         (Self(stack), RingSender::new(sender, None))
     }
 
-    /// Adds the network with this host stack port, or updates its configuration, as [`Host::join`] does.
+    /// Adds the network with this host stack port, or updates its configuration, as [`Host::join`]
+    /// does.
     pub fn join(&mut self, port: PortId, config: GatewayConfig) {
         self.0.join(port, config, Arc::default());
     }
@@ -178,8 +181,8 @@ pub struct Host {
 }
 
 impl Host {
-    /// Starts the host stack's thread, with no networks. It allocates frames from `pool`, sends them over `ring` to the worker that `worker`
-    /// wakes, and passes DNS queries to `dns_channel`.
+    /// Starts the host stack's thread, with no networks. It allocates frames from `pool`, sends
+    /// them over `ring` to the worker that `worker` wakes, and passes DNS queries to `dns_channel`.
     pub fn start(
         wiring: Wiring,
         pool: Pool,
@@ -245,12 +248,14 @@ impl Host {
         Arc::clone(&self.memberships.notify)
     }
 
-    /// The reachability (convergence) probes and probe replies that have arrived from peers since the last call.
+    /// The reachability (convergence) probes and probe replies that have arrived from peers since
+    /// the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
         (0..self.probes.ring.slots()).filter_map(|_| self.probes.ring.pop().ok()).collect()
     }
 
-    /// Notified when a reachability probe or its reply arrives from a peer; [`Host::greeted`] returns them.
+    /// Notified when a reachability probe or its reply arrives from a peer; [`Host::greeted`]
+    /// returns them.
     pub fn greetings(&self) -> Arc<Notify> {
         Arc::clone(&self.probes.notify)
     }
@@ -272,7 +277,8 @@ impl Host {
         }
     }
 
-    /// Waits until a worker has dequeued the frames from [`Host::send`]. Call it before removing their port, or they are dropped.
+    /// Waits until a worker has dequeued the frames from [`Host::send`]. Call it before removing
+    /// their port, or they are dropped.
     pub fn flush(&self) {
         if self.resume_sender.borrow().is_none() {
             let (flush_sender, flush_receiver) = channel();
@@ -302,7 +308,8 @@ impl Host {
         self.send_command(Command::Schedule(policy, channel().0));
     }
 
-    /// Waits until the thread has processed the packets that workers have punted so far. The thread must not be paused.
+    /// Waits until the thread has processed the packets that workers have punted so far. The thread
+    /// must not be paused.
     pub fn drain(&self) {
         let (sender, done) = channel();
         self.send_command(Command::Drain(sender));

@@ -15,8 +15,8 @@ use smoltcp::wire::{
 };
 use zerocopy::IntoBytes;
 
-/// Builds a synthetic ARP reply or neighbour advertisement that announces a sender's addresses to the gateway; `None` if the IP versions
-/// differ.
+/// Builds a synthetic ARP reply or neighbour advertisement that announces a sender's addresses to
+/// the gateway; `None` if the IP versions differ.
 pub(super) fn neighbor_hint(
     sender: (MacAddr, IpAddr),
     gateway: (MacAddr, IpAddr),

@@ -35,19 +35,21 @@ use probes::Probes;
 /// Fragment reassembly timeout. It is short because senders are on-link and only a few datagrams
 /// can be pending.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of smoltcp egress polls in a row. Sending a 64 KiB datagram in fragments at an MTU of 1500 takes 46.
+/// The maximum number of smoltcp egress polls in a row. Sending a 64 KiB datagram in fragments at
+/// an MTU of 1500 takes 46.
 const MAX_EGRESS_POLLS: usize = 64;
 
 /// The gateway on one network.
 pub(super) struct Network {
     port: PortId,
-    /// A unique number, so that a late DNS response is not delivered to a newer network that reuses the port ID.
+    /// A unique number, so that a late DNS response is not delivered to a newer network that reuses
+    /// the port ID.
     unique_id: u64,
     config: GatewayConfig,
     counters: Arc<Counters>,
     quotas: Quotas,
-    /// The smoltcp stack, created on the first packet because it takes 70 KiB (330 KiB with full reassembly buffers) and most networks
-    /// never need it.
+    /// The smoltcp stack, created on the first packet because it takes 70 KiB (330 KiB with full
+    /// reassembly buffers) and most networks never need it.
     ip_stack: Option<Box<IpStack>>,
     pub(super) probes: Probes,
     streams: Streams,
@@ -75,7 +77,8 @@ impl Network {
         Self { port, unique_id, config, counters, quotas, ip_stack: None, probes, streams }
     }
 
-    /// Passes a control message to the control thread, if there is one, and any other packet to the TCP/IP stack.
+    /// Passes a control message to the control thread, if there is one, and any other packet to the
+    /// TCP/IP stack.
     pub(super) fn receive(&mut self, punted: &mut Punted, output: &mut StackOutput, now: Nanos) {
         self.counters.received.add(1);
         let sender = punted.from;
@@ -196,12 +199,14 @@ impl IpStack {
         config.random_seed = random_bits.unwrap_or(gateway.mac.to_u64());
         let mut interface = Interface::new(config, phy, now);
         interface.set_reassembly_timeout(REASSEMBLY_TIMEOUT);
-        // Accept any destination address: every punted packet is meant for heddle, including those to a service's VIP.
+        // Accept any destination address: every punted packet is meant for heddle, including those
+        // to a service's VIP.
         interface.set_any_ip(true);
         interface.update_ip_addrs(|addresses| {
             let subnets = gateway.addresses.iter();
             for net in subnets.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
-                // smoltcp holds at most eight addresses. Further gateway addresses are answered only by the workers (ARP, ND and echo).
+                // smoltcp holds at most eight addresses. Further gateway addresses are answered
+                // only by the workers (ARP, ND and echo).
                 let _ = addresses.push(net);
             }
         });

@@ -14,7 +14,8 @@ use super::control_messages::ControlEventSenders;
 use super::{Counters, GatewayConfig};
 use crate::dns::gateway_channel::{DnsClientEnd, GatewayMessage};
 
-/// The host stack's output, shared by all networks: buffer pool, ring to worker 0, and channels to the DNS and control threads.
+/// The host stack's output, shared by all networks: buffer pool, ring to worker 0, and channels to
+/// the DNS and control threads.
 pub(super) struct StackOutput {
     pub(super) pool: Pool,
     ring: Producer<WorkerMessage>,
@@ -60,7 +61,8 @@ impl StackOutput {
         Phy { frame: None, port, max_frame_len, counters, output: self }
     }
 
-    /// A unique number for a network or connection, so that a late DNS response cannot reach a newer one that has replaced it.
+    /// A unique number for a network or connection, so that a late DNS response cannot reach a
+    /// newer one that has replaced it.
     pub(super) fn next_unique_id(&mut self) -> u64 {
         self.last_unique_id += 1;
         self.last_unique_id

@@ -30,7 +30,8 @@ pub(super) struct Quotas {
 }
 
 impl Quotas {
-    /// Creates the limiters. The rates are in packets per second, and each burst size is a tenth of the rate.
+    /// Creates the limiters. The rates are in packets per second, and each burst size is a tenth of
+    /// the rate.
     pub(super) fn new() -> Self {
         let neighbor = 500;
         let fragment = 2000;
@@ -50,13 +51,15 @@ impl Quotas {
     }
 }
 
-/// The packets per second that the host stack accepts from one network; the burst size is a tenth of that. The same limit applies to the
-/// rejects that are sent to external clients of the network's services.
+/// The packets per second that the host stack accepts from one network; the burst size is a tenth
+/// of that. The same limit applies to the rejects that are sent to external clients of the
+/// network's services.
 pub const HOST_STACK_LIMIT: u64 = 4000;
 
-/// The limit on packets per second that one port may punt to the host stack. It is below the TCP quota, so that one container cannot
-/// exhaust the quota.
+/// The limit on packets per second that one port may punt to the host stack. It is below the TCP
+/// quota, so that one container cannot exhaust the quota.
 pub const SENDER_LIMIT: u64 = 1600;
 
-/// The DNS queries per second that the host stack accepts in addition to [`HOST_STACK_LIMIT`], since they are cheap to relay.
+/// The DNS queries per second that the host stack accepts in addition to [`HOST_STACK_LIMIT`],
+/// since they are cheap to relay.
 pub const DNS_QUERY_LIMIT: u64 = 100_000;

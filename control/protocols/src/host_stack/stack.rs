@@ -106,7 +106,8 @@ impl Stack {
         for index in 0..self.punt_rings.len() {
             let queued_count = self.punt_rings[index].slots().min(BATCH);
             if queued_count > 0 {
-                // Run pending commands first, so that a newly added network exists before its first packet is processed.
+                // Run pending commands first, so that a newly added network exists before its first
+                // packet is processed.
                 self.run_commands(now);
                 self.drain_punt_ring(index, queued_count, now);
                 has_work = true;
@@ -137,7 +138,8 @@ impl Stack {
 
     fn wake_worker(&mut self, worker: &Bell) {
         if self.output.take_sent_flag() {
-            // The error is ignored: after a failed wake-up, the worker processes the packets when it next wakes.
+            // The error is ignored: after a failed wake-up, the worker processes the packets when
+            // it next wakes.
             let _ = worker.ring();
         }
     }
@@ -145,7 +147,8 @@ impl Stack {
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
         let deadline = self.networks.values().filter_map(Network::next_deadline).min();
         let timeout = deadline.map(|timeout| timeout.since(now).into());
-        // The worker does not signal when its ring has room again, so keep polling while output is pending.
+        // The worker does not signal when its ring has room again, so keep polling while output is
+        // pending.
         let is_idle =
             self.outbox.is_empty() && self.flush_waiters.is_empty() && !self.output.has_responses();
         timeout.into_iter().chain((!is_idle).then_some(FULL_RING_POLL_INTERVAL)).min()
@@ -157,7 +160,8 @@ impl Stack {
             if let Some(network) = self.networks.get_mut(&punted.packet.in_port) {
                 network.receive(&mut punted, &mut self.output, now);
             } else if let Some(senders) = &mut self.output.event_senders {
-                // The sender's port has counted the frame as punted, and these protocols repeat their messages.
+                // The sender's port has counted the frame as punted, and these protocols repeat
+                // their messages.
                 _ = senders.receive_for_port(&mut punted);
             }
             self.output.pool.give(punted.packet.into_frame());
@@ -177,7 +181,8 @@ impl Stack {
             match command {
                 Command::Join(port, config, counters) => self.join(port, config, counters),
                 Command::Leave(port, reply_sender) => {
-                    // Drain the punt rings first, so that this network's packets cannot reach a later network that reuses its port ID.
+                    // Drain the punt rings first, so that this network's packets cannot reach a
+                    // later network that reuses its port ID.
                     self.take_all_punted(now);
                     self.networks.remove(&port);
                     self.outbox.remove_network(port);

@@ -15,12 +15,14 @@ use pipelines::tables::prefixes::{NextHops, Prefixes};
 use thiserror::Error as ThisError;
 
 const MAX_ROUTES: usize = 4096;
-/// The maximum number of on-link hosts that are mirrored, not counting gateways. The kernel must refresh each one periodically.
+/// The maximum number of on-link hosts that are mirrored, not counting gateways. The kernel must
+/// refresh each one periodically.
 const MAX_NEIGHBORS: usize = 512;
 /// Minimum interval between refreshes: each dumps all routes.
 const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The next hops of external hosts through the device, or the reason why routing falls back to the kernel.
+/// The next hops of external hosts through the device, or the reason why routing falls back to the
+/// kernel.
 pub type ExternalRoutes = Result<Arc<NextHops>, FallbackReason>;
 
 /// Why routing to external hosts falls back to the kernel.
@@ -41,7 +43,8 @@ pub(super) struct FibMirror {
     last_dump: Option<Instant>,
     /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
-    /// The neighbour entries that this mirror has marked as managed (`NTF_EXT_MANAGED`) and must release, with their device index.
+    /// The neighbour entries that this mirror has marked as managed (`NTF_EXT_MANAGED`) and must
+    /// release, with their device index.
     managed_neighbors: BTreeSet<(u32, IpAddr)>,
 }
 
@@ -137,8 +140,9 @@ impl FibMirror {
         for address in &next_hops {
             match neighbors.get(address).map(|neighbor| neighbor.keeper) {
                 Some(Maintainer::Other) => continue,
-                // The entry is already managed, possibly by the previous process before a hot restart. Track it, so that it is released
-                // later. If a peer still needs it then, the next-hop resolver marks it again.
+                // The entry is already managed, possibly by the previous process before a hot
+                // restart. Track it, so that it is released later. If a peer still needs it then,
+                // the next-hop resolver marks it again.
                 Some(Maintainer::Ours) => {}
                 Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
             }
@@ -168,7 +172,8 @@ impl FibMirror {
             self.managed_neighbors.iter().copied().filter(is_unused).collect();
         for (index, address) in unused_neighbors {
             match netlink.release_neighbor(index, address) {
-                // A refusal is harmless: it means that the entry was already removed together with its device.
+                // A refusal is harmless: it means that the entry was already removed together with
+                // its device.
                 Err(Error::Refused { .. }) => {}
                 result => result?,
             }
@@ -193,8 +198,8 @@ fn best_routes(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Pre
     best_routes.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
 }
 
-/// Classifies a route. It is left to the kernel unless it has exactly one next hop, on `device`, and its preferred source, if any, is in
-/// `local`.
+/// Classifies a route. It is left to the kernel unless it has exactly one next hop, on `device`,
+/// and its preferred source, if any, is in `local`.
 fn classify_route(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };
     let has_local_source = route.source.is_none_or(|source| local.contains(&source));

@@ -1,15 +1,15 @@
 //! Next-hop resolution for an underlay on AF_XDP: finds the MAC addresses for outer headers from
 //! the host's routing and neighbour tables. Runs on the control thread.
 //!
-//! [`NextHopResolver`] is the state, without I/O: it takes peers and netlink events, and queries a [`Kernel`]
-//! on each tick. [`FibMonitor`] connects it to the host's kernel. A peer costs one route lookup when
-//! it is added and one per change that affects its route. Each neighbour is looked up once, though
-//! a few gateways may serve thousands of peers. Events only mark what to look up again; their
-//! contents are not used, so the state always matches the kernel's latest answer. `external` resolves
-//! external hosts, for endpoint traffic that leaves by the same device.
+//! [`NextHopResolver`] is the state, without I/O: it takes peers and netlink events, and queries a
+//! [`Kernel`] on each tick. [`FibMonitor`] connects it to the host's kernel. A peer costs one route
+//! lookup when it is added and one per change that affects its route. Each neighbour is looked up
+//! once, though a few gateways may serve thousands of peers. Events only mark what to look up
+//! again; their contents are not used, so the state always matches the kernel's latest answer.
+//! `external` resolves external hosts, for endpoint traffic that leaves by the same device.
 //!
-//! heddle's traffic bypasses the kernel and would not keep neighbour entries fresh, so they are marked
-//! `NTF_EXT_MANAGED`.
+//! heddle's traffic bypasses the kernel and would not keep neighbour entries fresh, so they are
+//! marked `NTF_EXT_MANAGED`.
 
 mod external;
 mod fib_monitor;
@@ -53,12 +53,14 @@ pub struct NextHopResolver {
 
 #[derive(Debug, Default)]
 struct PendingLookups {
-    /// Whether to reload all devices, and the managed neighbour entries that a previous process left.
+    /// Whether to reload all devices, and the managed neighbour entries that a previous process
+    /// left.
     needs_reload: bool,
     links: BTreeSet<u32>,
     routes: BTreeSet<PortId>,
     neighbors: BTreeSet<IpAddr>,
-    /// The managed neighbour entries that are no longer needed and must be released, each with its device index.
+    /// The managed neighbour entries that are no longer needed and must be released, each with its
+    /// device index.
     to_release: BTreeSet<(u32, IpAddr)>,
 }
 
@@ -66,7 +68,8 @@ struct PendingLookups {
 struct Device {
     name: String,
     mac: MacAddr,
-    /// Whether the device is up and has carrier. A change of this state changes routes without any netlink route event.
+    /// Whether the device is up and has carrier. A change of this state changes routes without any
+    /// netlink route event.
     is_running: bool,
 }
 
@@ -140,8 +143,8 @@ impl NextHopResolver {
     /// Does the pending lookups, and returns the peer routes that have changed.
     ///
     /// # Errors
-    /// [`Error::NoAnswer`] and similar; the remaining lookups stay pending. A lookup that the kernel
-    /// refuses becomes that peer's error, and is also repeated.
+    /// [`Error::NoAnswer`] and similar; the remaining lookups stay pending. A lookup that the
+    /// kernel refuses becomes that peer's error, and is also repeated.
     pub fn tend(&mut self, kernel: &mut impl Kernel) -> Result<Vec<(PortId, PeerRoute)>, Error> {
         self.query_links(kernel)?;
         let retry_peers = self.query_routes(kernel)?;
@@ -184,7 +187,8 @@ impl NextHopResolver {
         let link = underlay_link.map(|(index, link)| (*index, link.mac));
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.ifindex());
         if let Some(index) = new_index.or(self.ifindex().filter(|_| self.pending.needs_reload)) {
-            // Queue all managed neighbour entries for release; those that peers still need are skipped later.
+            // Queue all managed neighbour entries for release; those that peers still need are
+            // skipped later.
             let managed_ips = kernel.kept(index)?;
             self.pending.to_release.extend(managed_ips.into_iter().map(|address| (index, address)));
         }
@@ -193,8 +197,9 @@ impl NextHopResolver {
         Ok(())
     }
 
-    /// Records a device's state, and schedules route lookups if it started or stopped running, since the kernel then changes routes without
-    /// netlink events. A new device needs no lookups, because its routes do cause events.
+    /// Records a device's state, and schedules route lookups if it started or stopped running,
+    /// since the kernel then changes routes without netlink events. A new device needs no lookups,
+    /// because its routes do cause events.
     fn update_link(&mut self, index: u32, new_state: Option<Device>) {
         let old_state = match new_state.clone() {
             Some(device) => self.links.insert(index, device),
@@ -204,7 +209,8 @@ impl NextHopResolver {
         if old_state.as_ref().is_some_and(|old| is_running != Some(old.is_running)) {
             self.pending.routes.extend(self.peers.keys());
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
-            // Some peers' error messages name a device, so repeat their lookups when a device is renamed, added or removed.
+            // Some peers' error messages name a device, so repeat their lookups when a device is
+            // renamed, added or removed.
             let uses_other_device =
                 |peer: &Peer| matches!(peer.next_hops, Err(NextHopError::OtherDevice(_)));
             let affected_peers = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
@@ -237,7 +243,8 @@ impl NextHopResolver {
     fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
         let mut retry_peers = Vec::new();
         let Some(index) = self.ifindex() else {
-            // Without the underlay device, just report these peers as unreachable. All routes are looked up when it appears.
+            // Without the underlay device, just report these peers as unreachable. All routes are
+            // looked up when it appears.
             self.dirty_peers.append(&mut self.pending.routes);
             return Ok(retry_peers);
         };

@@ -53,7 +53,8 @@ pub enum NextHopError {
 }
 
 impl NextHopError {
-    /// Converts the kernel's refusal of a lookup into the reason why a peer is unreachable. Errors of the netlink socket stay errors.
+    /// Converts the kernel's refusal of a lookup into the reason why a peer is unreachable. Errors
+    /// of the netlink socket stay errors.
     pub(super) fn from_refusal(error: Error) -> Result<Self, Error> {
         match error {
             Error::Refused { .. } | Error::Unreadable { .. } => {

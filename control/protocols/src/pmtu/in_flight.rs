@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use super::search::Timing;
 use super::status::Counts;
 
-/// The maximum number of unanswered probes that are tracked: enough for the current set of sizes and some earlier probes.
+/// The maximum number of unanswered probes that are tracked: enough for the current set of sizes
+/// and some earlier probes.
 pub(super) const MAX_IN_FLIGHT: usize = 64;
 
 /// A probe that is to be sent.

@@ -3,8 +3,8 @@
 //! A [`Prober`] keeps a [`Search`] per peer and runs on the control thread. In steady state it
 //! sends each peer one probe of the path MTU every 1.5 seconds, and at most 1,000 per second in
 //! total: with 2,000 peers, each is probed every 2 seconds. A path whose MTU drops without an ICMP
-//! error (a black hole) is detected 3 times 250 ms later. Idle paths share 100 probes per minute, and
-//! are confirmed when they are used again (RFC 8899, 5.1.1).
+//! error (a black hole) is detected 3 times 250 ms later. Idle paths share 100 probes per minute,
+//! and are confirmed when they are used again (RFC 8899, 5.1.1).
 
 mod in_flight;
 mod prober;

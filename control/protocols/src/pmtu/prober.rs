@@ -18,7 +18,8 @@ use tokio::time::sleep_until;
 use super::scheduler::PathScheduler;
 use super::{Ignored, Options, PathChange, Status};
 
-/// The maximum number of ICMP messages, and of peers with expired timers, to process before yielding to other tasks.
+/// The maximum number of ICMP messages, and of peers with expired timers, to process before
+/// yielding to other tasks.
 const POLL_BUDGET: usize = 64;
 
 /// Continuously discovers the path MTU to each peer.
@@ -27,7 +28,8 @@ const POLL_BUDGET: usize = 64;
 /// others add, remove and query peers.
 pub struct Prober {
     socket: Socket,
-    /// A duplicate of the raw socket, used only to await readiness. tokio has no raw socket type, and `AsyncFd` would need unsafe code.
+    /// A duplicate of the raw socket, used only to await readiness. tokio has no raw socket type,
+    /// and `AsyncFd` would need unsafe code.
     poll_socket: UdpSocket,
     /// Notified when the next deadline may have become earlier.
     wakeup: Notify,
@@ -80,8 +82,8 @@ impl Prober {
         self.wakeup.notify_one();
     }
 
-    /// Records the total bytes sent to a peer. The path counts as idle if the increase since the last call is too small to include a packet
-    /// that could exceed the path MTU.
+    /// Records the total bytes sent to a peer. The path counts as idle if the increase since the
+    /// last call is too small to include a packet that could exceed the path MTU.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
         if self.state.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
             self.wakeup.notify_one();
@@ -103,7 +105,8 @@ impl Prober {
         self.state.borrow().scheduler.ignored_icmp
     }
 
-    /// Runs path MTU discovery until a path's MTU or state changes, and returns the change. This is cancel-safe.
+    /// Runs path MTU discovery until a path's MTU or state changes, and returns the change. This is
+    /// cancel-safe.
     pub async fn next(&self) -> PathChange {
         loop {
             self.send();

@@ -20,7 +20,8 @@ const MAX_CONFIRMATION_RATE: u32 = 1000;
 const IDLE_PROBE_GAP: Duration = Duration::from_millis(600);
 /// Probes of idle paths are sent in batches at this period, which saves wake-ups.
 const IDLE_BATCH_PERIOD: Duration = Duration::from_secs(4);
-/// A path that carried fewer bytes than this counts as idle, because so small a frame fits the base MTU with any encapsulation.
+/// A path that carried fewer bytes than this counts as idle, because so small a frame fits the base
+/// MTU with any encapsulation.
 const MIN_ACTIVE_BYTES: u64 = 1000;
 /// The interval between the first probes of new peers, which avoids a burst.
 const FIRST_PROBE_GAP: Duration = Duration::from_millis(1);
@@ -100,7 +101,8 @@ impl PathScheduler {
         }
     }
 
-    /// Records the total bytes sent to a peer. Returns whether its path has changed from idle to active.
+    /// Records the total bytes sent to a peer. Returns whether its path has changed from idle to
+    /// active.
     pub(super) fn note_traffic(&mut self, peer: PortId, sent_bytes: u64, now: Instant) -> bool {
         let Some(path) = self.paths.get_mut(&peer) else { return false };
         let new_bytes = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
@@ -191,7 +193,8 @@ impl PathScheduler {
         None
     }
 
-    /// Passes an ICMP error to the search of the peer that it quotes, if this host sent that packet.
+    /// Passes an ICMP error to the search of the peer that it quotes, if this host sent that
+    /// packet.
     fn on_error(&mut self, quote: &Quote, handle: impl FnOnce(&mut Search, QuotedPacket)) {
         let (is_own, quoted) = match quote.quoted {
             Quoted::Datagram { destination_port, .. } => {

@@ -57,9 +57,11 @@ pub enum QuotedPacket {
     Datagram(usize),
 }
 
-/// The number of common MTUs that are probed after a confirmation probe is lost, in addition to the minimum, base and current MTU.
+/// The number of common MTUs that are probed after a confirmation probe is lost, in addition to the
+/// minimum, base and current MTU.
 const FALLBACK_SIZE_COUNT: usize = 8;
-/// After an ICMP "packet too big" for a tunnel packet proves false, further ones cannot lower the MTU for this long.
+/// After an ICMP "packet too big" for a tunnel packet proves false, further ones cannot lower the
+/// MTU for this long.
 const TOO_BIG_HOLDDOWN: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.
@@ -77,14 +79,16 @@ pub struct Search {
     due: Instant,
     next_raise_probe: Instant,
     ignore_icmp_until: Option<Instant>,
-    /// Whether `failing_size` comes only from an ICMP error about a datagram, which could be forged.
+    /// Whether `failing_size` comes only from an ICMP error about a datagram, which could be
+    /// forged.
     is_bound_unverified: bool,
     confirmed_at: Option<Instant>,
     in_flight: ProbesInFlight,
 }
 
 impl Search {
-    /// Starts a search. The reported MTU is the device's until probes or ICMP errors show a smaller one.
+    /// Starts a search. The reported MTU is the device's until probes or ICMP errors show a smaller
+    /// one.
     pub fn new(limits: Limits, timing: Timing, now: Instant) -> Self {
         let mut search = Self {
             limits,
@@ -135,7 +139,8 @@ impl Search {
         self.due
     }
 
-    /// Sets the interval between confirmations of the MTU. It takes effect after the next confirmation.
+    /// Sets the interval between confirmations of the MTU. It takes effect after the next
+    /// confirmation.
     pub fn confirm_every(&mut self, confirm: Duration) {
         self.timing.confirm = confirm;
     }
@@ -148,7 +153,8 @@ impl Search {
         }
     }
 
-    /// Rounds a distant confirmation time up to a multiple of `period` after `origin`, so that the probes of many peers are batched.
+    /// Rounds a distant confirmation time up to a multiple of `period` after `origin`, so that the
+    /// probes of many peers are batched.
     pub(super) fn align_deadline(&mut self, origin: Instant, period: Duration, now: Instant) {
         if self.trial.is_none() && self.due > now + 4 * period {
             let periods = self.due.duration_since(origin).div_duration_f64(period).ceil();
@@ -159,7 +165,8 @@ impl Search {
     /// Returns the probes to send now. `random` must be unpredictable.
     pub fn poll(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
         self.in_flight.expire(now, self.timing);
-        // This loop runs at most three times: each iteration either waits, or starts a trial whose probes the next iteration sends.
+        // This loop runs at most three times: each iteration either waits, or starts a trial whose
+        // probes the next iteration sends.
         while self.due <= now {
             match self.trial.as_mut() {
                 None => self.start_next_trial(now),
@@ -208,8 +215,9 @@ impl Search {
         }
     }
 
-    /// Processes an ICMP "packet too big" that reports `mtu` (RFC 8899, 4.6.2). Returns whether `mtu` is plausible: at least the base MTU,
-    /// and below the current limit. Probes then verify it.
+    /// Processes an ICMP "packet too big" that reports `mtu` (RFC 8899, 4.6.2). Returns whether
+    /// `mtu` is plausible: at least the base MTU, and below the current limit. Probes then verify
+    /// it.
     pub fn too_big(&mut self, quoted: QuotedPacket, mtu: u32, now: Instant) -> bool {
         let (length, quotes_probe) = match quoted {
             QuotedPacket::Datagram(length) => (length, false),
@@ -264,7 +272,8 @@ impl Search {
         match self.state {
             State::Unanswered => {
                 if is_raise_due {
-                    // The peer answers no probes, so discard any MTU learned from an old ICMP error and return to the device's MTU.
+                    // The peer answers no probes, so discard any MTU learned from an old ICMP error
+                    // and return to the device's MTU.
                     self.mtu = self.limits.most;
                     self.failing_size = self.limits.most.saturating_add(1);
                 }
@@ -315,7 +324,8 @@ impl Search {
         self.due = now;
     }
 
-    /// Adds smaller probe sizes to the current set, so that a fallback MTU is known if the reported MTU fails.
+    /// Adds smaller probe sizes to the current set, so that a fallback MTU is known if the reported
+    /// MTU fails.
     fn add_smaller_sizes(&mut self) {
         let mut trial_sizes =
             sizes::common_mtus(self.base_mtu(), self.mtu.saturating_sub(1), FALLBACK_SIZE_COUNT);
@@ -362,7 +372,8 @@ impl Search {
         self.continue_search(now, random);
     }
 
-    /// Reports the largest answered probe size as the MTU, and continues the search below the smallest size that was lost.
+    /// Reports the largest answered probe size as the MTU, and continues the search below the
+    /// smallest size that was lost.
     fn apply_trial_result(
         &mut self,
         trial: &Trial,
@@ -379,7 +390,8 @@ impl Search {
         self.continue_search(now, random);
     }
 
-    /// Probes sizes above the reported MTU, which was just confirmed, or completes the search if no sizes remain.
+    /// Probes sizes above the reported MTU, which was just confirmed, or completes the search if no
+    /// sizes remain.
     fn continue_search(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         if self.failing_size <= self.mtu {
             self.failing_size = self.limits.most.saturating_add(1);
@@ -425,7 +437,8 @@ impl Search {
         }
     }
 
-    /// Whether an ICMP error for a tunnel packet may lower the MTU: not while another is being verified, nor soon after a false one.
+    /// Whether an ICMP error for a tunnel packet may lower the MTU: not while another is being
+    /// verified, nor soon after a false one.
     fn trusts_icmp(&self, now: Instant) -> bool {
         !self.is_bound_unverified && self.ignore_icmp_until.is_none_or(|until| until <= now)
     }
@@ -452,7 +465,8 @@ impl Search {
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
-    /// Probes the exact link MTU that an ICMP error reported for a probe. `mtu` is at least the currently reported MTU.
+    /// Probes the exact link MTU that an ICMP error reported for a probe. `mtu` is at least the
+    /// currently reported MTU.
     fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
         self.failing_size = mtu + 1;
         self.rechecked_size = mtu + 1;

@@ -1,5 +1,6 @@
-//! Chooses probe sizes (left open by RFC 8899, 5.3.2): first common MTUs, then sizes spaced evenly over the remaining range, until the MTU
-//! is exact. Several sizes are probed at once, because each loss costs a timeout while extra packets are cheap.
+//! Chooses probe sizes (left open by RFC 8899, 5.3.2): first common MTUs, then sizes spaced evenly
+//! over the remaining range, until the MTU is exact. Several sizes are probed at once, because each
+//! loss costs a timeout while extra packets are cheap.
 
 /// Common MTUs in bytes: the plateaus of RFC 1191, 7.1, Ethernet with and without jumbo frames,
 /// both minus tunnel overheads, and those of cloud providers.
@@ -10,8 +11,9 @@ const COMMON_MTUS: [u16; 22] = [
 
 const SIZES_PER_TRIAL: usize = 8;
 
-/// The sizes to probe between `low`, which is known to pass, and `high`, which is known to fail, in ascending order. They include `low + 1`
-/// and `high - 1`; the list is empty if no size lies in between.
+/// The sizes to probe between `low`, which is known to pass, and `high`, which is known to fail, in
+/// ascending order. They include `low + 1` and `high - 1`; the list is empty if no size lies in
+/// between.
 pub(super) fn sizes_between(low: u16, high: u16) -> Vec<u16> {
     let first = low.saturating_add(1);
     let last = high.saturating_sub(1);
@@ -33,7 +35,8 @@ pub(super) fn common_mtus(first: u16, last: u16, count: usize) -> Vec<u16> {
     let is_in_range = |size: &u16| (first..=last).contains(size);
     let sizes: Vec<u16> = COMMON_MTUS.into_iter().filter(is_in_range).collect();
     let part_count = count.min(sizes.len());
-    // Split the candidates into equal parts and take the largest of each, since typical MTUs are near the top of the range.
+    // Split the candidates into equal parts and take the largest of each, since typical MTUs are
+    // near the top of the range.
     (1..=part_count)
         .filter_map(|part| sizes.get((part * sizes.len() / part_count) - 1).copied())
         .collect()

@@ -38,7 +38,8 @@ impl Trial {
         Self { purpose, sizes, rounds_sent, sent_at: now, largest_answered, smallest_failed }
     }
 
-    /// Whether the largest probe that could be sent was answered, which implies that all smaller sizes pass too.
+    /// Whether the largest probe that could be sent was answered, which implies that all smaller
+    /// sizes pass too.
     pub(super) fn is_answered(&self) -> bool {
         let sizes = self.sizes.iter().copied();
         let largest = sizes.filter(|&size| size < self.smallest_failed).max();

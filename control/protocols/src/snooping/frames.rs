@@ -13,7 +13,8 @@ use zerocopy::IntoBytes;
 
 use super::QUERY_INTERVAL;
 
-/// The source address of heddle's MLD messages (IGMP uses 0.0.0.0). Real routers have lower addresses, so they win the querier election.
+/// The source address of heddle's MLD messages (IGMP uses 0.0.0.0). Real routers have lower
+/// addresses, so they win the querier election.
 pub(super) const MLD_SOURCE: Ipv6Addr =
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff00);
 
@@ -26,7 +27,8 @@ const ROUTER_SOURCE_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff
 pub(super) enum QuerierRole {
     /// heddle queries as a snooping switch.
     Switch,
-    /// heddle queries on behalf of a multicast router on this host, so that the peer forwards every group.
+    /// heddle queries on behalf of a multicast router on this host, so that the peer forwards every
+    /// group.
     Router,
 }
 

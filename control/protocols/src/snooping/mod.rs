@@ -2,10 +2,10 @@
 //! networks. A state machine without I/O, driven by the control thread.
 //!
 //! A [`Snooper`] takes each network's ports and the messages received on them, and returns frames
-//! to send and table updates ([`GroupUpdates`]). heddle is a querier in every network (RFC 3376, 8; RFC
-//! 3810, 9), and errs towards flooding: a new or reopened port receives every group until it has
-//! been queried and had time to report. The one exception is a path between hosts that was down for
-//! longer than the membership interval: that is not detected here, and the peer's groups are
+//! to send and table updates ([`GroupUpdates`]). heddle is a querier in every network (RFC 3376, 8;
+//! RFC 3810, 9), and errs towards flooding: a new or reopened port receives every group until it
+//! has been queried and had time to report. The one exception is a path between hosts that was down
+//! for longer than the membership interval: that is not detected here, and the peer's groups are
 //! relearned from its next report, at most 135 seconds after the outage. Towards peers heddle is an
 //! IGMP/MLD proxy (RFC 4605): listeners' reports reach no other port.
 //!
@@ -13,8 +13,8 @@
 //! heddle's own MLD address comes from a switch; any other querier marks a router port, which
 //! receives every group (RFC 4541, 2.1.1).
 //!
-//! Workers punt IGMP and MLD messages within a rate limit per port, and the host thread parses them and
-//! passes them to control. Group membership is not part of the model.
+//! Workers punt IGMP and MLD messages within a rate limit per port, and the host thread parses them
+//! and passes them to control. Group membership is not part of the model.
 
 mod frames;
 mod network;
@@ -46,7 +46,8 @@ const ROBUSTNESS: u8 = 2;
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2 * 125 + 10);
 /// The time after which another querier is considered gone (RFC 3376, 8.5).
 const OTHER_QUERIER_INTERVAL: Duration = Duration::from_secs(2 * 125 + 5);
-/// The maximum response time of the two queries that follow a leave, and of the startup queries on a new port (RFC 3376, 8.8).
+/// The maximum response time of the two queries that follow a leave, and of the startup queries on
+/// a new port (RFC 3376, 8.8).
 const LAST_MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time for a report that is in transit.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -68,7 +69,8 @@ pub struct Snooper {
     segments_by_port: HashMap<PortId, SegmentId>,
     updates: GroupUpdates,
     cx: Context,
-    /// The underlay port's open count, which changes when the port is reopened; `None` while it is closed.
+    /// The underlay port's open count, which changes when the port is reopened; `None` while it is
+    /// closed.
     underlay_open_count: Option<u32>,
 }
 
@@ -180,7 +182,8 @@ impl Snooper {
         for (segment, mut network) in self.networks.extract_if(.., is_stale) {
             network.clear(&mut self.cx);
             network.take_updates(&mut self.updates);
-            // No update is needed, because the network is removed from the forwarding tables anyway.
+            // No update is needed, because the network is removed from the forwarding tables
+            // anyway.
             self.updates.open.remove(&segment);
         }
         self.segments_by_port =
@@ -192,8 +195,9 @@ impl Snooper {
         }
     }
 
-    /// Updates which ports are open. `open_count` returns how often a port has been opened, or `None` if it is closed. A reopened port is
-    /// queried again, because its listeners may have changed.
+    /// Updates which ports are open. `open_count` returns how often a port has been opened, or
+    /// `None` if it is closed. A reopened port is queried again, because its listeners may have
+    /// changed.
     pub fn attend(
         &mut self,
         underlay: Option<u32>,
@@ -216,8 +220,8 @@ impl Snooper {
         self.with_network(segment, now, |network, cx| network.receive(from, message, cx));
     }
 
-    /// Whether a membership expires, or a group-specific query is due, before `time`. General queries are ignored: they are less urgent,
-    /// and with many peers one is always due soon.
+    /// Whether a membership expires, or a group-specific query is due, before `time`. General
+    /// queries are ignored: they are less urgent, and with many peers one is always due soon.
     pub fn has_member_timer_before(&self, time: Duration) -> bool {
         let mut timers = self.cx.timers.iter().take_while(|(due, _)| *due < time);
         timers.any(|(_, (timer, _))| matches!(timer, Timer::Member(..)))

@@ -29,7 +29,8 @@ pub(super) struct Network {
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
     /// The groups that have been reported to peers as wanted on this host.
     reported_groups: BTreeSet<IpAddr>,
-    /// The groups whose state change must be reported to peers, each with the number of transmissions left.
+    /// The groups whose state change must be reported to peers, each with the number of
+    /// transmissions left.
     pending_reports: BTreeMap<IpAddr, u8>,
     next_report: Option<Duration>,
     last_report: Duration,
@@ -70,8 +71,8 @@ impl Network {
         for (id, kind) in ports {
             self.ports.entry(*id).or_insert_with(|| Port::new(*kind));
         }
-        // Recompiling the network's table row resets it to flood to all ports, so the ports that receive every group must be published
-        // again.
+        // Recompiling the network's table row resets it to flood to all ports, so the ports that
+        // receive every group must be published again.
         self.have_flood_ports_changed = true;
         if self.next_query == Duration::ZERO {
             self.next_query = cx.now + QUERY_INTERVAL;
@@ -79,7 +80,8 @@ impl Network {
         self.update_timer(cx);
     }
 
-    /// Records which ports have been closed or reopened. A peer that was reachable keeps its state until the underlay port is reopened.
+    /// Records which ports have been closed or reopened. A peer that was reachable keeps its state
+    /// until the underlay port is reopened.
     pub(super) fn update_port_states(
         &mut self,
         is_underlay_reopened: bool,
@@ -208,8 +210,9 @@ impl Network {
                 port.router_expiry.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
-            // Ignore a query sent on behalf of a peer's multicast router. The peer gets periodic reports anyway, and if this host had a
-            // router too, each answer would contain a query and the two hosts would loop.
+            // Ignore a query sent on behalf of a peer's multicast router. The peer gets periodic
+            // reports anyway, and if this host had a router too, each answer would contain a query
+            // and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
                 let due = cx.random_deadline(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
@@ -298,8 +301,8 @@ impl Network {
         }
     }
 
-    /// Sends a state-change report to peers and router ports. It carries each group's current state, which may differ from when it was
-    /// queued.
+    /// Sends a state-change report to peers and router ports. It carries each group's current
+    /// state, which may differ from when it was queued.
     fn send_state_changes(&mut self, cx: &mut Context) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let new_record = |group, is_wanted| {
@@ -350,7 +353,8 @@ impl Network {
         }
     }
 
-    /// Rearms the network's timer. When a local port starts to need every group, this also asks the peers to forward all groups.
+    /// Rearms the network's timer. When a local port starts to need every group, this also asks the
+    /// peers to forward all groups.
     fn update_timer(&mut self, cx: &mut Context) {
         let needs_all_groups = self.needs_all_groups();
         if needs_all_groups && !self.is_requesting_all_groups {

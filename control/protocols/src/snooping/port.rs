@@ -9,19 +9,21 @@ use pipelines::tables::rate_limit::RateLimiter;
 
 use super::{ForwardReason, LAST_MEMBER_INTERVAL, PortKind, REPORT_GRACE_PERIOD, ROBUSTNESS};
 
-/// The maximum number of group-specific queries per second and port; the burst size is a tenth of that. Above the limit, a leave takes
-/// effect without a query.
+/// The maximum number of group-specific queries per second and port; the burst size is a tenth of
+/// that. Above the limit, a leave takes effect without a query.
 const MAX_QUERY_RATE: u64 = 2560;
 
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) kind: PortKind,
-    /// The port's open count at the last update, which changes when the port is reopened; `None` if it was closed.
+    /// The port's open count at the last update, which changes when the port is reopened; `None` if
+    /// it was closed.
     pub(super) open_count: Option<u32>,
     startup_phase: Phase,
     pub(super) groups: BTreeSet<IpAddr>,
     pub(super) router_expiry: Option<Duration>,
-    /// When the overflow state ends, in which a port that exceeded the group limit receives every group; `None` without overflow.
+    /// When the overflow state ends, in which a port that exceeded the group limit receives every
+    /// group; `None` without overflow.
     pub(super) overflow_expiry: Option<Duration>,
     pub(super) report_due: Option<Duration>,
     query_limit: RateLimiter,
@@ -55,7 +57,8 @@ impl Port {
         }
     }
 
-    /// Why the port receives every group, and until when; `None` if it receives only the groups that it has joined.
+    /// Why the port receives every group, and until when; `None` if it receives only the groups
+    /// that it has joined.
     pub(super) fn flood_reason(&self) -> Option<(ForwardReason, Option<Duration>)> {
         match (self.startup_phase, self.router_expiry, self.overflow_expiry) {
             (Phase::Closed | Phase::Querying(..), ..) => Some((ForwardReason::Unknown, None)),
@@ -65,7 +68,8 @@ impl Port {
         }
     }
 
-    /// Whether the port must receive every group, because it has a multicast router or exceeds the group limit.
+    /// Whether the port must receive every group, because it has a multicast router or exceeds the
+    /// group limit.
     pub(super) fn needs_all_groups(&self) -> bool {
         self.router_expiry.is_some() || self.overflow_expiry.is_some()
     }
@@ -80,7 +84,8 @@ impl Port {
         self.report_due = open_count.filter(|_| self.kind == PortKind::Peer).map(|_| now);
     }
 
-    /// Takes a token for a group-specific query from the rate limiter. Returns false if the port is over the limit.
+    /// Takes a token for a group-specific query from the rate limiter. Returns false if the port is
+    /// over the limit.
     pub(super) fn try_admit_query(&self, now: Duration) -> bool {
         self.query_limit.admits(Nanos::from(now))
     }

@@ -15,7 +15,8 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 /// The variable with the log filter, such as `debug` or `switch::plane=trace`.
 const FILTER_VARIABLE: &str = "HEDDLE_LOG";
 
-/// Default filter directives that silence libraries, unless the user's filter names them, as in `openraft=debug`.
+/// Default filter directives that silence libraries, unless the user's filter names them, as in
+/// `openraft=debug`.
 const LIBRARY_DIRECTIVES: &str = "openraft=off";
 
 /// Starts logging, at `info` unless the environment says otherwise.
@@ -40,7 +41,8 @@ pub(super) fn start() {
     };
 }
 
-/// Writes a log field with the users' names, and with control characters escaped. The default formatter escapes those only in the message.
+/// Writes a log field with the users' names, and with control characters escaped. The default
+/// formatter escapes those only in the message.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     let value = escape_controls(&LogNames::replace(&format!("{value:?}")), LAYOUT);
     if field.name() == "message" { line.write_str(&value) } else { write!(line, "{field}={value}") }

@@ -25,10 +25,12 @@ use state::{KeyAction, State};
 
 pub(super) use views::View;
 
-/// The delay between a view's first two samples. It is short, because no rates can be shown before the second.
+/// The delay between a view's first two samples. It is short, because no rates can be shown before
+/// the second.
 const SECOND_SAMPLE_DELAY: Duration = Duration::from_millis(250);
 const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
-/// Capacity of the queue of traced packets that wait to be drawn. While it is full, the daemon omits packets from the trace.
+/// Capacity of the queue of traced packets that wait to be drawn. While it is full, the daemon
+/// omits packets from the trace.
 const TRACE_QUEUE_LEN: usize = 256;
 
 /// One API response for a view, and when it was requested.
@@ -39,7 +41,8 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
         let advice = "heddle top needs a terminal; use `heddle show TOPIC --watch` instead";
         return Err(Failure::wrong(advice));
     }
-    // Contact the daemon before clearing the screen, since a failure to connect is the most likely error.
+    // Contact the daemon before clearing the screen, since a failure to connect is the most likely
+    // error.
     client.fetch(&arguments.view.path())?;
 
     // `try_init` also installs a panic hook that restores the terminal.
@@ -135,7 +138,8 @@ async fn poll_view(
         }
         let is_new_view = last_view.replace(view) != Some(view);
         let poll_delay = if is_new_view { interval.min(SECOND_SAMPLE_DELAY) } else { interval };
-        // Switching the view ends the wait early. `changed` cannot fail, because the sender outlives this task.
+        // Switching the view ends the wait early. `changed` cannot fail, because the sender
+        // outlives this task.
         let _ = tokio::time::timeout(poll_delay, current_view.changed()).await;
     }
 }

@@ -16,7 +16,8 @@ pub(super) struct State {
     pub(super) view: View,
     /// Each view's sort column, and whether the order is reversed.
     sorting: HashMap<View, (usize, bool)>,
-    /// The latest API response, and the previous response together with the seconds between the two.
+    /// The latest API response, and the previous response together with the seconds between the
+    /// two.
     samples: Option<(Value, Option<(Value, f64)>)>,
     /// Only rows that contain this text are shown.
     pub(super) filter: String,

@@ -73,8 +73,9 @@ impl View {
         }
     }
 
-    /// Builds the view's table from the latest API response, and from the previous response and its age in seconds. Fails if a response
-    /// cannot be parsed, which means that the daemon has another version.
+    /// Builds the view's table from the latest API response, and from the previous response and its
+    /// age in seconds. Fails if a response cannot be parsed, which means that the daemon has
+    /// another version.
     pub(super) fn table(
         self,
         latest: &Value,
@@ -113,7 +114,8 @@ impl ViewTable {
     }
 }
 
-/// The latest and the previous sample of an API response, or of one object in it, from which rates are computed.
+/// The latest and the previous sample of an API response, or of one object in it, from which rates
+/// are computed.
 struct Samples<V> {
     latest: V,
     previous: Option<V>,
@@ -128,7 +130,8 @@ impl<V: DeserializeOwned> Samples<V> {
         Ok(Self { latest: V::deserialize(latest)?, previous, elapsed_secs })
     }
 
-    /// Pairs each object of the latest response with the object that has the same `key` in the previous response.
+    /// Pairs each object of the latest response with the object that has the same `key` in the
+    /// previous response.
     fn pair_objects<'l, T: 'l, K: Eq + Hash>(
         &'l self,
         objects: impl Fn(&'l V) -> &'l [T],

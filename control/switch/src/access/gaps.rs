@@ -101,7 +101,8 @@ fn network_name<'m>(model: &'m Model, endpoint: &'m Endpoint) -> &'m str {
         .unwrap_or(&endpoint.spec.network)
 }
 
-/// Describes the Ethernet devices in an endpoint's namespace that are up and belong to another program.
+/// Describes the Ethernet devices in an endpoint's namespace that are up and belong to another
+/// program.
 fn foreign_networks(model: &Model, instance: &str, endpoint: &Endpoint) -> Vec<String> {
     let list_links = || {
         Netns::open(netns_path(endpoint.netns()?))

@@ -1,5 +1,6 @@
-//! The parts of access control that have state or need the kernel: resolved addresses, the connection log, and a container's devices in
-//! other networks. The rules themselves are [compiled](crate::compile).
+//! The parts of access control that have state or need the kernel: resolved addresses, the
+//! connection log, and a container's devices in other networks. The rules themselves are
+//! [compiled](crate::compile).
 
 mod gaps;
 pub mod log;
@@ -48,12 +49,14 @@ impl Switch {
         &self.access.log
     }
 
-    /// Brings the [log](Self::connection_log) up to date, except for the bytes of offloaded flows since their last sweep.
+    /// Brings the [log](Self::connection_log) up to date, except for the bytes of offloaded flows
+    /// since their last sweep.
     pub fn read_connections(&mut self) {
         self.access.log.read(&self.plane, self.inventory.model(), &self.peers.paths, None);
     }
 
-    /// Logs the connections of the endpoints that `filter` selects, now or later, even if they have no rules.
+    /// Logs the connections of the endpoints that `filter` selects, now or later, even if they have
+    /// no rules.
     pub fn begin_observation(&mut self, filter: &EndpointFilter) -> Result<(), SwitchError> {
         *self.access.observations.entry(filter.clone()).or_default() += 1;
         self.refresh_access()

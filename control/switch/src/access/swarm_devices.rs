@@ -1,7 +1,8 @@
 //! Closes the devices that a swarm gives to a task with rules in `ingress` and `docker_gwbridge`.
 //!
-//! The engine adds them in any order with heddle's, and says which they are only after the task's start. Until then, an nftables
-//! table in the task's namespace passes only `lo` and heddle's devices. Then they are set down, which also stops packet sockets.
+//! The engine adds them in any order with heddle's, and says which they are only after the task's
+//! start. Until then, an nftables table in the task's namespace passes only `lo` and heddle's
+//! devices. Then they are set down, which also stops packet sockets.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -34,14 +35,16 @@ impl SwarmDevices {
         self.0.get(endpoint)?.error.as_deref()
     }
 
-    /// Applies the policy of a new or changed endpoint. `instance` is the prefix of the aliases of heddle's devices.
+    /// Applies the policy of a new or changed endpoint. `instance` is the prefix of the aliases of
+    /// heddle's devices.
     pub(super) fn update(&mut self, instance: &str, model: &Model, endpoint: &Endpoint) {
         let name = &endpoint.spec.name;
         let Some(netns) = endpoint.engine_netns().map(netns_path) else { return };
         if !model.effective_policy(endpoint).closes_swarm_networks() {
             return self.reopen(name);
         }
-        // The first description of the container counts, so a further network does not block a running one.
+        // The first description of the container counts, so a further network does not block a
+        // running one.
         let mut containers =
             model.in_same_netns(endpoint).filter_map(|other| model.container(&other.spec.name));
         let devices = model.container(name).or_else(|| containers.next()).map(|container| {

@@ -1,4 +1,5 @@
-//! Compiles the [`Features`] of endpoints: those of guests, and those that follow from the state of a link.
+//! Compiles the [`Features`] of endpoints: those of guests, and those that follow from the state of
+//! a link.
 
 use model::{Endpoint, Model};
 use pipelines::tables::fdb::Key;

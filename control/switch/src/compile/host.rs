@@ -1,4 +1,5 @@
-//! Compiles the tables for traffic to and from the host's kernel, through the per-network TAPs and the shared link.
+//! Compiles the tables for traffic to and from the host's kernel, through the per-network TAPs and
+//! the shared link.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ pub(super) fn put_host_tables(tables: &mut Tables, model: &Model, paths: &PeerPa
     }
 }
 
-/// Points the MAC table entry of a network's gateway at the network's TAP to the host, while the host has addresses there.
+/// Points the MAC table entry of a network's gateway at the network's TAP to the host, while the
+/// host has addresses there.
 fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
@@ -63,27 +65,29 @@ pub(crate) fn update_routes(tables: &Tables, model: &Model, paths: &PeerPaths) -
     tables
 }
 
-/// A number that identifies the host address of a published port. It separates ports with `mode = "host"` that have the same port number
-/// but different addresses.
+/// A number that identifies the host address of a published port. It separates ports with
+/// `mode = "host"` that have the same port number but different addresses.
 pub(crate) fn address_slot(published: Published) -> u32 {
     let address = published.address.filter(|_| published.is_local);
     address.map_or(0, |address| Frontend::slot_for(address.into()))
 }
 
-/// The placeholder address to which the kernel DNATs the published ports of a [`address_slot`]. `None` if
-/// heddle's shared link lacks this IP version.
+/// The placeholder address to which the kernel DNATs the published ports of a [`address_slot`].
+/// `None` if heddle's shared link lacks this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
     let gateway_ip = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
     Some(Frontend::target(slot, is_v4, gateway_ip.into()).into())
 }
 
-/// The address at which peers reach this host's published ports in one IP version. It is an underlay address or the advertised address.
-/// Failing that, it is a synthetic alias of the primary address, which earlier releases do not support.
+/// The address at which peers reach this host's published ports in one IP version. It is an
+/// underlay address or the advertised address. Failing that, it is a synthetic alias of the primary
+/// address, which earlier releases do not support.
 fn ingress_entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };
-    // If any peer is configured with a single address, it probably knows only this host's primary address too.
+    // If any peer is configured with a single address, it probably knows only this host's primary
+    // address too.
     let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
     let other_address = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
     let primary_address =

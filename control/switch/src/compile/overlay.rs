@@ -21,8 +21,9 @@ use pipelines::tables::{Bars, Features, Port, Role, Tables, tunnels};
 use super::set_port;
 use crate::adjacency::PeerPaths;
 
-/// The limit on broadcast, unknown-unicast and multicast (BUM) frames per second from one peer. It is also the default for overlay
-/// endpoints, because each of their BUM frames is replicated to every peer.
+/// The limit on broadcast, unknown-unicast and multicast (BUM) frames per second from one peer. It
+/// is also the default for overlay endpoints, because each of their BUM frames is replicated to
+/// every peer.
 pub(super) const MAX_BUM_RATE: u64 = 50_000;
 
 /// Writes the underlay's row, and the rows of all peers, which refer to it.
@@ -39,7 +40,8 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
     }
 }
 
-/// This host's tunnel endpoint (VTEP). The pipeline computes no UDP checksum if kernel sockets send the packets.
+/// This host's tunnel endpoint (VTEP). The pipeline computes no UDP checksum if kernel sockets send
+/// the packets.
 fn local_vtep(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
     let id = underlay.id;
     let address = underlay.address;
@@ -73,7 +75,8 @@ pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
     }
 }
 
-/// Builds a peer's row in the port table. `None` if the underlay's MTU is too small for any inner packet, so that no overlay exists.
+/// Builds a peer's row in the port table. `None` if the underlay's MTU is too small for any inner
+/// packet, so that no overlay exists.
 fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
     let tunnel_network = |network: &Arc<Network>| {
         let segment = network.id;
@@ -81,7 +84,8 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         let sealed = network.spec.is_encrypted();
         Some(tunnels::Network { segment, vni, sealed })
     };
-    // Every peer joins a network that has published ports, because external clients can reach those ports through any peer.
+    // Every peer joins a network that has published ports, because external clients can reach those
+    // ports through any peer.
     let is_peer_network =
         |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
     let mut networks: Vec<_> =
@@ -183,7 +187,8 @@ pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote)
     remove_mac_entries(tables, model, (remote.segment, remote.mac), &remote.addresses, remote.peer);
 }
 
-/// Removes the MAC and neighbour entries of an endpoint behind `port`, except those that now belong to another endpoint.
+/// Removes the MAC and neighbour entries of an endpoint behind `port`, except those that now belong
+/// to another endpoint.
 pub(super) fn remove_mac_entries(
     tables: &mut Tables,
     model: &Model,
@@ -203,8 +208,9 @@ pub(super) fn remove_mac_entries(
     } else if let Some(new) =
         model.residents.get(&mac_key).filter(|new| Some(new.id) == current_port)
     {
-        // An earlier change in this batch gave the MAC address to another endpoint. Restore that endpoint's neighbour entries, since the
-        // entry for the link-local address was removed above.
+        // An earlier change in this batch gave the MAC address to another endpoint. Restore that
+        // endpoint's neighbour entries, since the entry for the link-local address was removed
+        // above.
         add_neighbors(tables, (new.segment, new.mac), &new.addresses);
     }
 }
@@ -215,7 +221,8 @@ pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpN
     }
 }
 
-/// The neighbour table keys of an endpoint: its addresses and its link-local address. A trunk has none, as it has no single segment.
+/// The neighbour table keys of an endpoint: its addresses and its link-local address. A trunk has
+/// none, as it has no single segment.
 fn neighbor_keys((segment, mac): MacKey, addresses: &[IpNet]) -> impl Iterator<Item = Neighbor> {
     let addresses = addresses.iter().map(IpNet::addr).chain([ipv6::link_local(mac).into()]);
     let addresses = addresses.filter(move |_| segment != SegmentId::NONE);

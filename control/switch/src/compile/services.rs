@@ -62,7 +62,8 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     }
 }
 
-/// Recompiles the services in `next`, leaving no backends for the listeners and published ports that are about to be removed.
+/// Recompiles the services in `next`, leaving no backends for the listeners and published ports
+/// that are about to be removed.
 pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServices) -> Tables {
     let mut tables = tables.clone();
     let services = next.keys().filter_map(|name| model.services.get(name));
@@ -93,7 +94,8 @@ fn still_listens(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -
     (service.is_allocated() || service.vips.contains(&vip)) && service.ports.iter().any(has_port)
 }
 
-/// Whether `service` may still map any of the published ports of the listener `old` to the same backend ports.
+/// Whether `service` may still map any of the published ports of the listener `old` to the same
+/// backend ports.
 fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
     let mut targets = service.backends.iter().map(|backend| &backend.place);
     let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
@@ -105,7 +107,8 @@ fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
     })
 }
 
-/// Whether the connections of a published port that `next` keeps are tracked under `port`, the first one with that target.
+/// Whether the connections of a published port that `next` keeps are tracked under `port`, the
+/// first one with that target.
 fn tracks_remaining_port(
     service: &model::Service,
     next: &config::Service,
@@ -155,8 +158,8 @@ pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
     has_changed
 }
 
-/// The first published port of a listener, once per IP version. Both are needed even if this host has an address in only one, because a
-/// client may arrive through another host or the proxy.
+/// The first published port of a listener, once per IP version. Both are needed even if this host
+/// has an address in only one, because a client may arrive through another host or the proxy.
 fn base_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
     let published = listener.published.and_then(|value| Some((address_slot(value), value.port?)));
@@ -173,8 +176,8 @@ fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
     }
 }
 
-/// The network whose services must all be recompiled after `change`, if any. An endpoint's removal counts, because it is applied before the
-/// changes that remove it from services' backend lists.
+/// The network whose services must all be recompiled after `change`, if any. An endpoint's removal
+/// counts, because it is applied before the changes that remove it from services' backend lists.
 fn rebuilt_network(change: &Change) -> Option<&str> {
     match change {
         Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
@@ -183,8 +186,9 @@ fn rebuilt_network(change: &Change) -> Option<&str> {
     }
 }
 
-/// Compiles a network's services, reusing those for which `may_differ` is false. A service with unchanged
-/// backends keeps its Maglev lookup table; if all services do, the forwarding tables are unchanged.
+/// Compiles a network's services, reusing those for which `may_differ` is false. A service with
+/// unchanged backends keeps its Maglev lookup table; if all services do, the forwarding tables are
+/// unchanged.
 pub(super) fn put_services<'m>(
     tables: &mut Tables,
     model: &'m Model,
@@ -285,13 +289,15 @@ pub(super) fn put_services<'m>(
 type ListenerConfig = config::service::Listener;
 type PreviousService<'s> = Option<&'s Arc<Service>>;
 
-/// A UDP server that is bound to all addresses replies from the address of its route to the client, which source routes cannot change.
+/// A UDP server that is bound to all addresses replies from the address of its route to the client,
+/// which source routes cannot change.
 fn is_published_udp(port: &ListenerConfig) -> bool {
     port.protocol == protocol::UDP && port.published.is_some()
 }
 
-/// Whether a swarm's task may have no route to an external client through this network: it has no default route there, or the client's
-/// address may lie in the subnet of another of its networks. A task's networks never change.
+/// Whether a swarm's task may have no route to an external client through this network: it has no
+/// default route there, or the client's address may lie in the subnet of another of its networks. A
+/// task's networks never change.
 fn needs_on_link_client(
     model: &Model,
     network: &Network,

@@ -82,7 +82,8 @@ mod tests {
     use crate::compile::testing::SEED;
     use crate::compile::tests::{inventory_of, tables_of};
 
-    /// The limit must scale, because a peer sends two queries and its reports in all shared networks at once.
+    /// The limit must scale, because a peer sends two queries and its reports in all shared
+    /// networks at once.
     #[test]
     fn igmp_rate_limit_of_a_peer_scales_with_its_number_of_networks() {
         const NETWORKS: usize = 67;

@@ -29,11 +29,13 @@ enum Attachment {
     Trunk(bool, BTreeSet<u16>, Option<u16>),
 }
 
-/// Network options: whether it is isolated, whether anti-spoofing is on, its MTU and its MAC ageing time.
+/// Network options: whether it is isolated, whether anti-spoofing is on, its MTU and its MAC ageing
+/// time.
 type Options = (bool, bool, u16, u8);
 
-/// A random configuration: five optional networks, the network index of each of nine endpoints, and an optional offset that rotates fixed
-/// MAC addresses among the endpoints. Objects that conflict with earlier ones are skipped.
+/// A random configuration: five optional networks, the network index of each of nine endpoints, and
+/// an optional offset that rotates fixed MAC addresses among the endpoints. Objects that conflict
+/// with earlier ones are skipped.
 type Scenario = ([Option<(Attachment, Options)>; 5], [Option<usize>; 9], Option<usize>);
 
 fn attachment() -> impl Strategy<Value = Attachment> {
@@ -125,7 +127,8 @@ fn desired_state((networks, endpoints, shift): &Scenario) -> Desired {
 }
 
 proptest! {
-    /// Incremental compilation, with removals before additions as in the switch, gives the same rows as a full compilation.
+    /// Incremental compilation, with removals before additions as in the switch, gives the same
+    /// rows as a full compilation.
     #[test]
     fn incremental_compilation_agrees_with_full_compilation(scenarios in prop::collection::vec(scenario(), 1..7)) {
         let mut switch = TestSwitch::new(60);
@@ -189,7 +192,8 @@ impl TestSwitch {
     }
 }
 
-/// Asserts that each segment's flood list contains exactly the ports whose role includes that segment.
+/// Asserts that each segment's flood list contains exactly the ports whose role includes that
+/// segment.
 fn check_flood_lists(tables: &Tables) {
     for (number, row) in (0u16..).zip(tables.segments.iter()) {
         let ports = (0u16..).map(PortId).zip(tables.ports.iter());
@@ -242,7 +246,8 @@ fn overlay_endpoints_have_a_default_storm_limit() {
     assert_eq!(["a", "b", "c"].map(burst_of), [Some(5_000), Some(67), None]);
 }
 
-/// The expected table rows. A trunk endpoint that carries all of its parent's VLANs has the same port role as the parent.
+/// The expected table rows. A trunk endpoint that carries all of its parent's VLANs has the same
+/// port role as the parent.
 const PARENT_ROWS: &str = "\
 segment 1: ageing 300, members [PortId(0), PortId(5)]
   gateway None, host stack Some(PortId(1))

@@ -71,7 +71,8 @@ fn flood_of_duplicate_macs_yields_a_bounded_number_of_entries_and_warnings() {
     let (log, mut duplicates) = (DuplicateLog::default(), Duplicates::default());
     let mut warning_count = 0;
     for second in 0..59 {
-        // Advance four seconds per round, because a worker's log slot can be reused only after three.
+        // Advance four seconds per round, because a worker's log slot can be reused only after
+        // three.
         let now = Tick(1000 + 4 * second);
         (0..1000)
             .for_each(|n| log.record(event(model, second * 1000 + n, Outcome::Misplaced), now));

@@ -1,4 +1,5 @@
-//! Moves the networks of an upgraded host from the shared link, `heddle-out`, to devices of their own.
+//! Moves the networks of an upgraded host from the shared link, `heddle-out`, to devices of their
+//! own.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -47,8 +48,8 @@ impl HostNetwork {
 }
 
 impl Switch {
-    /// Moves all networks from the shared link to their own devices, and returns their names. The inner error is that of the
-    /// state directory; nothing has changed then.
+    /// Moves all networks from the shared link to their own devices, and returns their names. The
+    /// inner error is that of the state directory; nothing has changed then.
     pub fn migrate_networks(&mut self) -> Result<io::Result<BTreeSet<String>>, SwitchError> {
         let moved = self.host_network.host.leave_shared_link();
         if moved.as_ref().is_ok_and(|networks| !networks.is_empty()) {
@@ -71,7 +72,8 @@ impl HostUpdater<'_> {
     fn reroute(&mut self) -> Result<(), SwitchError> {
         let model = self.model;
         self.choose_routes(model);
-        // Apply the host's rules before publishing the tables, so that they are in place for the new devices' first packets.
+        // Apply the host's rules before publishing the tables, so that they are in place for the
+        // new devices' first packets.
         self.apply();
         self.publish_host_routes(model)?;
         self.apply();

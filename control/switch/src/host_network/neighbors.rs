@@ -44,7 +44,8 @@ impl HostNetwork {
                 additions.extend(new_entries);
             }
         }
-        // Give a network's new TAP to the host the neighbour entries of the existing endpoints and services.
+        // Give a network's new TAP to the host the neighbour entries of the existing endpoints and
+        // services.
         for change in changes.iter().filter(|_| !old.networks.is_empty()) {
             if let Change::EndpointAdded(port) = change
                 && let Some(network) =
@@ -63,7 +64,8 @@ impl HostNetwork {
     }
 }
 
-/// A neighbour entry: the network's name, the IP address, and the MAC address if the entry is permanent.
+/// A neighbour entry: the network's name, the IP address, and the MAC address if the entry is
+/// permanent.
 type Entry<'a> = (&'a str, IpAddr, Option<MacAddr>);
 
 fn endpoint_entries<'a>(model: &Model, endpoint: &'a Endpoint) -> Vec<Entry<'a>> {

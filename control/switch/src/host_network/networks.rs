@@ -127,7 +127,8 @@ fn dnat_socket(
     if let Some(vip) = service.vips.iter().find(|vip| vip.is_ipv4() == is_v4) {
         return Some(SocketAddr::new(*vip, listener.port));
     }
-    // In an internal network, DNAT must target the VIP, because the gateway passes only replies that are in heddle's own conntrack.
+    // In an internal network, DNAT must target the VIP, because the gateway passes only replies
+    // that are in heddle's own conntrack.
     let allows_direct_dnat =
         service.spec.is_container_port() && service.removed.is_empty() && !network.spec.internal;
     let (backend, _) = service

@@ -1,4 +1,5 @@
-//! Derives from the model the host configuration for the shared link, heddle's TAP to the host's kernel.
+//! Derives from the model the host configuration for the shared link, heddle's TAP to the host's
+//! kernel.
 
 use config::{Device, GatewayMode, OUTSIDE, Outside};
 use hostnet::routes::Candidate;
@@ -9,7 +10,8 @@ use model::Model;
 use crate::compile::dnat_target;
 use crate::host_routes::HostRoutes;
 
-/// Builds the host setup, except for the parts that depend on local programs' sockets and on AF_XDP; `None` if none is needed.
+/// Builds the host setup, except for the parts that depend on local programs' sockets and on
+/// AF_XDP; `None` if none is needed.
 pub(super) fn from_model(
     model: &Model,
     settings: &Outside,

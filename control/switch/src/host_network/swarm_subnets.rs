@@ -1,4 +1,5 @@
-//! Keeps the subnets that a Docker swarm chose out of the host's main routing table, unless `host.route_swarm_subnets` is set.
+//! Keeps the subnets that a Docker swarm chose out of the host's main routing table, unless
+//! `host.route_swarm_subnets` is set.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,7 +22,8 @@ impl Switch {
 }
 
 impl HostNetwork {
-    /// Whether the host routes only replies and clients of published ports to a subnet of a network.
+    /// Whether the host routes only replies and clients of published ports to a subnet of a
+    /// network.
     pub fn is_policy_routed(&self, model: &Model, network: &str, prefix: IpNet) -> bool {
         prefix.addr().is_ipv4()
             && self.uses_marks(model.routing(network))
@@ -40,7 +42,8 @@ impl HostNetwork {
         }
     }
 
-    /// Replaces the targets that the proxy's own connections cannot reach by their placeholders on the shared link.
+    /// Replaces the targets that the proxy's own connections cannot reach by their placeholders on
+    /// the shared link.
     pub(super) fn for_proxy(&self, model: &Model, mut forwards: Vec<Forward>) -> Vec<Forward> {
         let routed = self.host.route_choice().routed.iter();
         let subnets: Vec<_> =
@@ -58,8 +61,8 @@ impl HostNetwork {
         forwards
     }
 
-    /// Packets are marked by heddle's nftables rules, so without those a subnet needs the main table. So does one that external hosts
-    /// reach at its own addresses.
+    /// Packets are marked by heddle's nftables rules, so without those a subnet needs the main
+    /// table. So does one that external hosts reach at its own addresses.
     fn uses_marks(&self, routing: &Routing) -> bool {
         routing.is_swarm_subnet()
             && routing.mode(true) == GatewayMode::Nat

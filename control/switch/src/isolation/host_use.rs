@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use netdev::netlink::Link;
 
-/// The indices of the devices that have one of the `addresses`, or carry a device that has one, each with such an address. A bridge's or
-/// bond's members carry it, and so does the parent of a VLAN or macvlan device.
+/// The indices of the devices that have one of the `addresses`, or carry a device that has one,
+/// each with such an address. A bridge's or bond's members carry it, and so does the parent of a
+/// VLAN or macvlan device.
 pub(super) fn used_devices(links: &[Link], addresses: &[(u32, IpAddr)]) -> BTreeMap<u32, IpAddr> {
     let mut lower_devices: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for link in links {

@@ -1,4 +1,5 @@
-//! The tc filters of the ports in one network namespace. Each is recorded on disk, so that a later process can remove it.
+//! The tc filters of the ports in one network namespace. Each is recorded on disk, so that a later
+//! process can remove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -20,7 +21,8 @@ use super::host_use::used_devices;
 pub(super) struct Filter {
     handle: u32,
     program: Option<Program>,
-    /// Has a file `HASH-IFINDEX` for each device with the filter. It contains the namespace's path, or nothing for the host's.
+    /// Has a file `HASH-IFINDEX` for each device with the filter. It contains the namespace's path,
+    /// or nothing for the host's.
     record_dir: PathBuf,
 }
 
@@ -81,8 +83,8 @@ fn path_bytes(netns: Option<&Path>) -> &[u8] {
 }
 
 impl Namespace {
-    /// Attaches the filter to the ports' devices, and removes it from all others. A device with one of the `events` gets it again, since
-    /// a move between namespaces removes it.
+    /// Attaches the filter to the ports' devices, and removes it from all others. A device with one
+    /// of the `events` gets it again, since a move between namespaces removes it.
     pub(super) fn reconcile(
         &mut self,
         filter: &mut Filter,

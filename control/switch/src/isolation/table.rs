@@ -1,4 +1,5 @@
-//! The nftables tables that drop IP and ARP packets from the ports' devices by name, also from those that do not exist yet.
+//! The nftables tables that drop IP and ARP packets from the ports' devices by name, also from
+//! those that do not exist yet.
 
 use std::error::Error;
 use std::fs;
@@ -13,10 +14,12 @@ const PRIORITY: i32 = -450;
 #[derive(Debug)]
 pub(super) struct NameTable {
     name: String,
-    /// An empty file that exists while the table may, so that a host without such ports does not need nftables.
+    /// An empty file that exists while the table may, so that a host without such ports does not
+    /// need nftables.
     marker: PathBuf,
     nftables: Option<Nftables>,
-    /// The devices in the table; `None` until a previous process's table has been replaced or removed.
+    /// The devices in the table; `None` until a previous process's table has been replaced or
+    /// removed.
     applied: Option<Vec<String>>,
     /// The generation of the ruleset in which the table was last checked.
     generation: Option<u32>,
@@ -28,7 +31,8 @@ impl NameTable {
         Self { name, marker, nftables: None, applied: None, generation: None }
     }
 
-    /// Installs the table for `devices`, or removes it if there are none. It also restores a table that another program has flushed.
+    /// Installs the table for `devices`, or removes it if there are none. It also restores a table
+    /// that another program has flushed.
     pub(super) fn apply(&mut self, devices: Vec<&str>) {
         let is_applied = self.applied.as_ref().is_some_and(|applied| *applied == devices);
         if is_applied && (devices.is_empty() || !self.was_flushed()) {

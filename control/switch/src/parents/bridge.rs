@@ -1,7 +1,7 @@
 //! The Linux bridges of networks with the key `bridge`.
 //!
-//! Such a bridge has the network's host port as one of its ports, and the gateway's MAC address. `hostnet` gives it
-//! the gateway's IP addresses.
+//! Such a bridge has the network's host port as one of its ports, and the gateway's MAC address.
+//! `hostnet` gives it the gateway's IP addresses.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,9 @@ struct Bridge {
     mtu: Mtu,
     /// The name of heddle's TAP that is a port of the bridge.
     tap_name: Option<String>,
-    /// Whether the endpoints' packets for the gateway bypass the bridge, so that other programs' DNAT can return them to the network.
-    /// Only unfiltered networks do that, because ebtables and `physdev` matches then miss those packets.
+    /// Whether the endpoints' packets for the gateway bypass the bridge, so that other programs'
+    /// DNAT can return them to the network. Only unfiltered networks do that, because ebtables and
+    /// `physdev` matches then miss those packets.
     has_bypass: bool,
 }
 
@@ -133,7 +134,8 @@ pub(crate) fn bridge_name_conflicts(
     desired.networks().filter_map(find_conflict).collect()
 }
 
-/// The `ifalias` that marks this instance's bridges. It contains a space, so it cannot equal the alias of an endpoint's device.
+/// The `ifalias` that marks this instance's bridges. It contains a space, so it cannot equal the
+/// alias of an endpoint's device.
 fn bridge_alias(instance: &str) -> String {
     format!("{instance} bridge")
 }

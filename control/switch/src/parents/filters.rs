@@ -1,4 +1,5 @@
-//! Installs and removes one kind of tc filter on parent devices. Each device is recorded on disk, so that a later process can clean up.
+//! Installs and removes one kind of tc filter on parent devices. Each device is recorded on disk,
+//! so that a later process can clean up.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -8,20 +9,25 @@ use std::path::PathBuf;
 use netdev::ipvlan;
 use netdev::netlink::Netlink;
 
-/// The ipvlan or macvlan tc filters of this heddle instance, with settings of type `T` for each parent device.
+/// The ipvlan or macvlan tc filters of this heddle instance, with settings of type `T` for each
+/// parent device.
 #[derive(Debug)]
 pub(super) struct Filters<T> {
-    /// The tc handle of the filters. It is even, while the handles of the flow offload filters are odd.
+    /// The tc handle of the filters. It is even, while the handles of the flow offload filters are
+    /// odd.
     pub(super) handle: u32,
-    /// The directory that records which parent devices have the filters, as one empty file named after each device.
+    /// The directory that records which parent devices have the filters, as one empty file named
+    /// after each device.
     pub(super) record_dir: PathBuf,
-    /// The installed settings, by parent device; `None` until a previous process's filters have been removed or replaced.
+    /// The installed settings, by parent device; `None` until a previous process's filters have
+    /// been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,
 }
 
 impl<T: PartialEq> Filters<T> {
-    /// Removes the tc filters of parent devices that are not in `desired`, and attaches those whose settings have changed. `attach` is
-    /// called with the tc handle; if it fails, `consequence` is logged.
+    /// Removes the tc filters of parent devices that are not in `desired`, and attaches those whose
+    /// settings have changed. `attach` is called with the tc handle; if it fails, `consequence` is
+    /// logged.
     pub(super) fn apply(
         &mut self,
         desired: BTreeMap<String, T>,

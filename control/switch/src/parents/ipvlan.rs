@@ -13,7 +13,8 @@ use pipelines::tables::trunk::Tagging;
 
 use super::filters::Filters;
 
-/// The settings of one ipvlan filter: the parent device (only its ifindex and MAC address are set), and its endpoints' addresses.
+/// The settings of one ipvlan filter: the parent device (only its ifindex and MAC address are set),
+/// and its endpoints' addresses.
 pub(super) type Translation = (Link, Vec<Station>);
 
 pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {

@@ -1,5 +1,5 @@
-//! Installs tc filters that let the host reach heddle's endpoints on a parent device: all of them from its macvlan devices, and guests
-//! from the parent itself.
+//! Installs tc filters that let the host reach heddle's endpoints on a parent device: all of them
+//! from its macvlan devices, and guests from the parent itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +74,8 @@ fn desired_filters(model: &Model) -> Result<BTreeMap<String, Members>, netlink::
     Ok(desired)
 }
 
-/// The MAC addresses of the gateways and endpoints on a parent. Isolated networks are left out, as in macvlan's private mode.
+/// The MAC addresses of the gateways and endpoints on a parent. Isolated networks are left out, as
+/// in macvlan's private mode.
 fn heddle_members(model: &Model, device: &str) -> Members {
     let mut members = Members::default();
     let mut has_isolated = false;
@@ -98,7 +99,8 @@ fn heddle_members(model: &Model, device: &str) -> Members {
             }
         }
     }
-    // The endpoints that are left out must not pass for learned ones, nor those of ipvlan for the host, whose address they share.
+    // The endpoints that are left out must not pass for learned ones, nor those of ipvlan for the
+    // host, whose address they share.
     members.has_learned &= !has_isolated && !has_ipvlan;
     if has_ipvlan {
         members.endpoints.append(&mut members.guests);

@@ -1,4 +1,5 @@
-//! Attaches the queues of many ports at once. Waiting for every worker after each port would take most of a restart.
+//! Attaches the queues of many ports at once. Waiting for every worker after each port would take
+//! most of a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ pub(super) struct Attachment {
     pub counters: Arc<PortCounters>,
 }
 
-/// Sends all attachments to their workers, and then waits for them. Returns an error for each port that a worker has refused.
+/// Sends all attachments to their workers, and then waits for them. Returns an error for each port
+/// that a worker has refused.
 pub(super) fn attach_all(
     workers: &[Handle<Switch>],
     mut attachments: Vec<Attachment>,

@@ -1,7 +1,8 @@
 //! Remembers the last AF_XDP socket on each device queue, so that its frames can be reclaimed.
 //!
-//! A zero-copy driver keeps using a socket's frames for a while after the socket is closed. The kernel lets a new socket bind to the queue
-//! only once the driver has finished, so that is when the frames are reclaimed.
+//! A zero-copy driver keeps using a socket's frames for a while after the socket is closed. The
+//! kernel lets a new socket bind to the queue only once the driver has finished, so that is when
+//! the frames are reclaimed.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -28,8 +29,8 @@ impl Bindings {
         sockets.retain(|_, other| other.stats.is_open() || other.stats.read().quarantined > 0);
         let socket = Socket { ring_state: socket.parameters(), stats: Arc::clone(socket.meter()) };
         let old_socket = sockets.insert((netns, queue), socket);
-        // If the previous socket is still open, it is on another device: its namespace was deleted and the kernel reused the namespace's
-        // ID.
+        // If the previous socket is still open, it is on another device: its namespace was deleted
+        // and the kernel reused the namespace's ID.
         old_socket.filter(|old| !old.stats.is_open()).map(|old| old.ring_state).unwrap_or_default()
     }
 

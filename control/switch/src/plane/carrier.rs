@@ -1,4 +1,5 @@
-//! Raises the carrier of a container's device once workers serve its port, so that the container's first packets are not lost.
+//! Raises the carrier of a container's device once workers serve its port, so that the container's
+//! first packets are not lost.
 
 use std::os::fd::AsFd;
 

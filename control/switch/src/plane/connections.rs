@@ -1,5 +1,6 @@
-//! Conntrack maintenance on the control thread: gives the workers their tables, aborts connections that are idle or whose backend was
-//! removed, and sends [TCP resets](pipelines::nat::abort) to both ends.
+//! Conntrack maintenance on the control thread: gives the workers their tables, aborts connections
+//! that are idle or whose backend was removed, and sends [TCP resets](pipelines::nat::abort) to
+//! both ends.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -28,16 +29,19 @@ const MAX_RESET_PROBES: usize = 32_768;
 /// after it has answered another invalid segment, such as a reordered ACK
 /// (`net.ipv4.tcp_invalid_ratelimit`).
 pub(crate) const PROBE_RETRY_DELAY: Duration = Duration::from_millis(520);
-/// How long a removed service stays in the tables after the repeated probes, so that workers answer challenge ACKs with resets.
+/// How long a removed service stays in the tables after the repeated probes, so that workers answer
+/// challenge ACKs with resets.
 pub(crate) const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two scans for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
 
-/// How long after a start inherited connections are kept, in seconds, while waiting for peers to announce their backends.
+/// How long after a start inherited connections are kept, in seconds, while waiting for peers to
+/// announce their backends.
 const ADOPTION_SECONDS: u32 = 30;
 
-/// The NAT table moves to a BPF array, where the tc programs can use it, after this many connections. A BPF array is always fully resident
-/// in memory, but by then most pages of the tmpfs file are too.
+/// The NAT table moves to a BPF array, where the tc programs can use it, after this many
+/// connections. A BPF array is always fully resident in memory, but by then most pages of the tmpfs
+/// file are too.
 const CONNECTIONS_BEFORE_TRACKING: u64 = 4096;
 
 /// Whether the tc programs use the NAT table.
@@ -47,17 +51,21 @@ enum Tracking {
     #[default]
     Inherited,
     Off,
-    /// Conntrack in the tc programs has been enabled, or enabling it has failed. It is not attempted again.
+    /// Conntrack in the tc programs has been enabled, or enabling it has failed. It is not
+    /// attempted again.
     Attempted,
 }
 
 pub(crate) struct Connections {
     pub(crate) tables: ConntrackTables,
-    /// The deadline after which connections inherited from a previous process are aborted if their backend is still unknown.
+    /// The deadline after which connections inherited from a previous process are aborted if their
+    /// backend is still unknown.
     adoption_deadline: Option<Tick>,
-    /// The underlay addresses that an earlier version may have used for egress SNAT in the pipeline, bypassing the kernel.
+    /// The underlay addresses that an earlier version may have used for egress SNAT in the
+    /// pipeline, bypassing the kernel.
     old_snat_ips: Vec<IpAddr>,
-    /// The revision of the service tables ([`Tables::served`]) against which connections were last checked.
+    /// The revision of the service tables ([`Tables::served`]) against which connections were last
+    /// checked.
     checked_revision: u64,
     expiry: ExpiryScan,
     tc_tracking: Tracking,
@@ -151,7 +159,8 @@ impl Connections {
         self.prepare_tables(datapath, &datapath.tables)
     }
 
-    /// Lets the tc programs create conntrack entries themselves, once workers have created `CONNECTIONS_BEFORE_TRACKING` of them.
+    /// Lets the tc programs create conntrack entries themselves, once workers have created
+    /// `CONNECTIONS_BEFORE_TRACKING` of them.
     fn maintain_tracking(&mut self, datapath: &Datapath<'_>) -> Result<(), Box<dyn Error>> {
         let offload = datapath.offload.zip(datapath.programs).filter(|_| !datapath.is_taking_over);
         let Some((FlowOffload { sweeper, .. }, programs)) = offload else { return Ok(()) };
@@ -189,7 +198,8 @@ impl Connections {
         }
     }
 
-    /// Moves connections that an earlier version masqueraded in its own pipeline to the kernel's conntrack.
+    /// Moves connections that an earlier version masqueraded in its own pipeline to the kernel's
+    /// conntrack.
     pub(super) fn move_direct_egress(&self, tables: &Tables, now: Tick) {
         direct_egress::move_to_kernel(&self.old_snat_ips, tables, self.tables.nat(), now);
     }
@@ -205,7 +215,8 @@ impl Connections {
         let now = datapath.now();
         let is_pinned = self.tables.has_pinned_source();
         if is_pinned {
-            // Retire the previous process's service flows first, or its tc programs would keep writing to the table while it is copied.
+            // Retire the previous process's service flows first, or its tc programs would keep
+            // writing to the table while it is copied.
             datapath.programs.inspect(|programs| programs.table().retire_service_flows());
             if let Some(outage) = datapath.outage() {
                 for table in self.tables.pinned_sources() {
@@ -231,8 +242,8 @@ impl Connections {
         self.switch_tables(datapath, &previous)
     }
 
-    /// Gives the current tables to the workers and to the sweeper of offloaded flows. Workers add entries to `previous_nat` until they are
-    /// paused, so it is copied only then.
+    /// Gives the current tables to the workers and to the sweeper of offloaded flows. Workers add
+    /// entries to `previous_nat` until they are paused, so it is copied only then.
     fn switch_tables(
         &mut self,
         datapath: &Datapath<'_>,
@@ -254,14 +265,16 @@ impl Connections {
     }
 
     /// Aborts the conntrack entries whose service or backend is missing from `next`. Until
-    /// `adoption_deadline`, it spares inherited entries whose backend was missing from `previous` too.
+    /// `adoption_deadline`, it spares inherited entries whose backend was missing from `previous`
+    /// too.
     fn abort(&self, previous: &Tables, next: &Tables, now: Tick) -> Vec<(Connection, Phase)> {
         let is_adopting = self.adoption_deadline.is_some();
         let is_served = |entry: &_| next.serves(entry) || is_adopting && !previous.serves(entry);
         self.tables.nat().abort(now, is_served)
     }
 
-    /// Aborts the conntrack entries whose service or backend is missing from `next`, and revokes their offloaded flows.
+    /// Aborts the conntrack entries whose service or backend is missing from `next`, and revokes
+    /// their offloaded flows.
     fn abort_before_publish(
         &self,
         datapath: &Datapath<'_>,
@@ -275,13 +288,15 @@ impl Connections {
         aborted
     }
 
-    /// Resets the connections of services that `next` removes. Call it before `next` is published, so that workers can still answer them.
+    /// Resets the connections of services that `next` removes. Call it before `next` is published,
+    /// so that workers can still answer them.
     fn reset_removed_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
         if datapath.is_taking_over || !datapath.tables.loses_services_in(next) {
             return;
         }
         let aborted = self.abort_before_publish(datapath, next, scope);
-        // Wait for a fixed time: the reset counter cannot show that all probes were answered, since it counts other resets too.
+        // Wait for a fixed time: the reset counter cannot show that all probes were answered, since
+        // it counts other resets too.
         if self.send_probes(datapath, &aborted) > 0 {
             datapath.host.flush();
             std::thread::sleep(PROBE_RETRY_DELAY);
@@ -291,7 +306,8 @@ impl Connections {
         }
     }
 
-    /// Resets the connections whose service or backend is missing from the published tables, and revokes their offloaded flows.
+    /// Resets the connections whose service or backend is missing from the published tables, and
+    /// revokes their offloaded flows.
     fn reset_unserved(&self, datapath: &Datapath<'_>, previous: &Tables, scope: &Scope) {
         let aborted = self.abort(previous, &datapath.tables, datapath.now());
         datapath.revalidate_flows(scope);
@@ -314,7 +330,8 @@ impl Connections {
 }
 
 impl Plane {
-    /// Aborts the connections whose service or backend is missing from `next`. Returns those that need a TCP probe to reset them.
+    /// Aborts the connections whose service or backend is missing from `next`. Returns those that
+    /// need a TCP probe to reset them.
     pub(crate) fn abort_connections(&mut self, next: &Tables) -> Vec<(Connection, Phase)> {
         let (connections, datapath) = self.conntrack_parts();
         let scope = Scope::between(&datapath.tables, next);

@@ -1,11 +1,13 @@
 //! The NAT and ACL conntrack tables, and how they outlive the process.
 //!
-//! Each table starts as an untouched memfd. A tmpfs file or a BPF array replaces the memfd before any forwarding tables that can create
-//! entries are published. Return-path entries are rare, so they trigger this only once the first one exists. *Pinning* gives the file the
-//! name that the next start looks for. That start copies the entries into a new file, since IDs and the size may differ. A hot restart maps
-//! the same file.
+//! Each table starts as an untouched memfd. A tmpfs file or a BPF array replaces the memfd before
+//! any forwarding tables that can create entries are published. Return-path entries are rare, so
+//! they trigger this only once the first one exists. *Pinning* gives the file the name that the
+//! next start looks for. That start copies the entries into a new file, since IDs and the size may
+//! differ. A hot restart maps the same file.
 //!
-//! The NAT table moves from its tmpfs file to a BPF array when the tc programs need it for service flows.
+//! The NAT table moves from its tmpfs file to a BPF array when the tc programs need it for service
+//! flows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -25,9 +27,11 @@ use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_V2};
 
 use super::handoff::MISSING_FD_ERROR;
 
-/// A conntrack table gets one entry per this many bytes of `host.memory`. The table's own memory is not charged to that budget.
+/// A conntrack table gets one entry per this many bytes of `host.memory`. The table's own memory is
+/// not charged to that budget.
 const BYTES_PER_ENTRY: usize = 1024;
-/// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of `CLOCK_MONOTONIC`.
+/// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of
+/// `CLOCK_MONOTONIC`.
 const TIME_ORIGIN_WORD: usize = 4;
 
 /// The NAT and ACL conntrack tables.
@@ -79,18 +83,21 @@ struct Table {
     name: &'static str,
     current: Arc<conntrack::Table>,
     stage: Stage,
-    /// Whether the table may contain entries from an earlier process, which this process's counters do not include.
+    /// Whether the table may contain entries from an earlier process, which this process's counters
+    /// do not include.
     is_inherited: bool,
     /// An earlier process's table, whose entries still have to be copied into `current`.
     old_table: Option<Source>,
-    /// The hash of each network's or port's name, by its ID. A later process uses the hashes to renumber entries.
+    /// The hash of each network's or port's name, by its ID. A later process uses the hashes to
+    /// renumber entries.
     name_hashes: BTreeMap<u16, u64>,
 }
 
 enum Source {
     /// A pinned table that a process left when it exited.
     Pinned(conntrack::Table),
-    /// The memfd of the old process in a hot restart. That process keeps writing to it until this one takes over forwarding.
+    /// The memfd of the old process in a hot restart. That process keeps writing to it until this
+    /// one takes over forwarding.
     Inherited(conntrack::Table),
     /// The old process's memfd, in the table layout of releases 147231e and 713f164.
     Layout2(SharedLines),
@@ -110,7 +117,8 @@ pub fn conntrack_tables(
 }
 
 impl ConntrackTables {
-    /// Wraps two empty tables. `host.netns` and the instance name determine the directory in which they are pinned.
+    /// Wraps two empty tables. `host.netns` and the instance name determine the directory in which
+    /// they are pinned.
     pub(super) fn new(
         [nat, acl]: [Arc<conntrack::Table>; 2],
         owner: &str,
@@ -134,12 +142,14 @@ impl ConntrackTables {
         Self { tables, directories, time_origin, are_lost: [false; 2] }
     }
 
-    /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
+    /// Opens the conntrack tables that a previous process has left, and continues from their time
+    /// origin.
     pub(super) fn open_pinned(&mut self) {
         self.directories.files.remove_stale();
         self.directories.arrays.remove_stale();
         for table in &mut self.tables {
-            // A table exists as both a tmpfs file and a BPF array only after a crash in `pin`. Both then have the same entries.
+            // A table exists as both a tmpfs file and a BPF array only after a crash in `pin`. Both
+            // then have the same entries.
             let paths = [&self.directories.arrays, &self.directories.files]
                 .map(|directory| directory.path().join(table.name));
             let Some(path) = paths.into_iter().find(|path| path.exists()) else { continue };
@@ -199,7 +209,8 @@ impl ConntrackTables {
         self.tables.each_ref().map(|table| upper_bound(table) as u64)
     }
 
-    /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry can refer to them.
+    /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry
+    /// can refer to them.
     pub(super) fn record_owners(&mut self, changes: &[Change]) {
         let [nat, acl] = &mut self.tables;
         for change in changes {
@@ -229,18 +240,21 @@ impl ConntrackTables {
         })
     }
 
-    /// Whether the old process of a hot restart has tables of layout 2, and so lacks the connections that it has offloaded.
+    /// Whether the old process of a hot restart has tables of layout 2, and so lacks the
+    /// connections that it has offloaded.
     pub(super) fn has_layout_2_source(&self) -> bool {
         matches!(self.tables[0].old_table, Some(Source::Layout2(_)))
     }
 
-    /// Whether either table is still the initial memfd, because no published forwarding tables have needed it.
+    /// Whether either table is still the initial memfd, because no published forwarding tables have
+    /// needed it.
     pub(super) fn has_unused_table(&self) -> bool {
         self.tables.iter().any(|table| table.stage == Stage::Unused)
     }
 
-    /// Moves each table that is needed for the first time from its memfd into a file. Returns whether any table was moved. The
-    /// entries that workers have added to the NAT table's memfd still have to be copied.
+    /// Moves each table that is needed for the first time from its memfd into a file. Returns
+    /// whether any table was moved. The entries that workers have added to the NAT table's memfd
+    /// still have to be copied.
     pub(super) fn move_to_files(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
@@ -270,7 +284,8 @@ impl ConntrackTables {
         has_changed
     }
 
-    /// Replaces the NAT table with an empty one that the tc programs can use. The entries still have to be copied.
+    /// Replaces the NAT table with an empty one that the tc programs can use. The entries still
+    /// have to be copied.
     pub(super) fn move_nat_to_array(&mut self) -> Result<(), Box<dyn Error>> {
         if Pins::tables_dir() == TABLES && !Pins::are_persistent() {
             return Err("the BPF file system ends with heddle's mount namespace".into());
@@ -285,7 +300,8 @@ impl ConntrackTables {
             table.stage != Stage::Unused || matches!(table.old_table, Some(Source::Inherited(_)))
         };
         for table in self.tables.iter().filter(may_have_entries) {
-            // Clear stale bucket locks: in a failed upgrade, the new process may have been killed during an insertion.
+            // Clear stale bucket locks: in a failed upgrade, the new process may have been killed
+            // during an insertion.
             table.current.clear_locks();
             table.copy_entries(now);
         }
@@ -294,7 +310,8 @@ impl ConntrackTables {
         }
     }
 
-    /// Gives the tables' files their persistent names, replacing the files of the previous process, which must have exited.
+    /// Gives the tables' files their persistent names, replacing the files of the previous process,
+    /// which must have exited.
     pub(super) fn pin(&mut self) {
         for table in &mut self.tables {
             if !matches!(table.old_table, Some(Source::Pinned(_))) {
@@ -337,7 +354,8 @@ impl Directory {
         Ok(self.path())
     }
 
-    /// Removes this `host.netns`'s unused conntrack directories, which other table layouts or instance names have left.
+    /// Removes this `host.netns`'s unused conntrack directories, which other table layouts or
+    /// instance names have left.
     fn remove_stale(&mut self) {
         let mut remove = || -> Result<(), Box<dyn Error>> {
             if self.path().exists() {
@@ -397,7 +415,8 @@ impl Table {
         self.current.set_owner(number, name_hash);
     }
 
-    /// Replaces `current` with an empty table of the same capacity and seed, so that its entries can keep their slots.
+    /// Replaces `current` with an empty table of the same capacity and seed, so that its entries
+    /// can keep their slots.
     fn move_to_file(
         &mut self,
         directory: &mut Directory,
@@ -421,7 +440,8 @@ impl Table {
         Ok(())
     }
 
-    /// Maps the pages of an inherited table and its copy, so that copying causes no page faults while packets wait.
+    /// Maps the pages of an inherited table and its copy, so that copying causes no page faults
+    /// while packets wait.
     fn prefault_source(&self, now: Tick) {
         let source = match &self.old_table {
             Some(Source::Inherited(table)) if table.iter(now).count() > 0 => table.memory(),

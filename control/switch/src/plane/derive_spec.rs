@@ -90,7 +90,8 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu })
         }
         config::Device::Handover { name, netns, io } => {
-            // The container engine configures addresses and routes; `reply_routes` adds the source routes afterwards.
+            // The container engine configures addresses and routes; `reply_routes` adds the source
+            // routes afterwards.
             let (addresses, gateways, source_routes) = Default::default();
             let config = DeviceConfig { addresses, gateways, source_routes, ..config_for(name) };
             let target_netns = netns.as_ref().map(netns_path);
@@ -112,7 +113,8 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
     PortSpec::Host(HostDevice::Parent { name, io: uplink.io, macs, mtu: uplink.mtu, has_veths })
 }
 
-/// Whether an endpoint's flows can be offloaded. Only a guest's TAP and a veth with packet sockets get a tc program.
+/// Whether an endpoint's flows can be offloaded. Only a guest's TAP and a veth with packet sockets
+/// get a tc program.
 pub(crate) fn can_offload(model: &Model, endpoint: &Endpoint) -> bool {
     use config::Device::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)

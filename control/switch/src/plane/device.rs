@@ -32,7 +32,8 @@ pub(super) struct DeviceConfig {
     pub gateways: Vec<IpAddr>,
     /// Pairs of a source address and the gateway for its packets, overriding the default routes.
     pub source_routes: Vec<(IpAddr, IpAddr)>,
-    /// Whether heddle adds the default routes, and undoes what others have changed: `manage_devices`.
+    /// Whether heddle adds the default routes, and undoes what others have changed:
+    /// `manage_devices`.
     pub is_managed: bool,
 }
 
@@ -105,8 +106,8 @@ pub(super) fn reconfigure(netns: &Netns, config: &DeviceConfig) -> Result<(), De
     })?
 }
 
-/// Waits until the device is operationally up (`IFF_RUNNING`). Until then the kernel drops the container's packets, and a lost ARP request
-/// is repeated only after a second.
+/// Waits until the device is operationally up (`IFF_RUNNING`). Until then the kernel drops the
+/// container's packets, and a lost ARP request is repeated only after a second.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let mut netlink = open_netlink(netns)?;
     let deadline = Instant::now() + CARRIER_TIMEOUT;

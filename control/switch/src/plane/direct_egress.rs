@@ -58,8 +58,8 @@ fn add_to_kernel(
     result
 }
 
-/// The source address and port that a connection's packets will have when they reach the kernel. If the host has no route to the endpoint,
-/// this also adds a conntrack entry for heddle's own SNAT.
+/// The source address and port that a connection's packets will have when they reach the kernel. If
+/// the host has no route to the endpoint, this also adds a conntrack entry for heddle's own SNAT.
 fn source_for_kernel(
     tables: &Tables,
     table: &Table,

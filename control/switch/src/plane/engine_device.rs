@@ -72,8 +72,9 @@ impl DeviceKind for EngineDevice {
 }
 
 impl EngineDevice {
-    /// Deletes the device, and returns as soon as it is gone. The kernel acknowledges a deletion only about 20 ms later, after
-    /// `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`), so a separate thread waits for the acknowledgement.
+    /// Deletes the device, and returns as soon as it is gone. The kernel acknowledges a deletion
+    /// only about 20 ms later, after `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`),
+    /// so a separate thread waits for the acknowledgement.
     pub(super) fn remove(&self, resources: &PortResources) -> Result<(), DeviceError> {
         // Deleting heddle's end of a veth deletes both, and needs no search.
         let heddle_end =
@@ -99,7 +100,8 @@ impl EngineDevice {
         Ok(netlink.delete(index)?)
     }
 
-    /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned it.
+    /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned
+    /// it.
     pub(super) fn is_in_own_netns(&self) -> bool {
         let result = Netlink::open().and_then(|mut netlink| netlink.link(&self.config.name));
         matches!(result, Ok(Some(link)) if link.alias.as_ref() == Some(&self.config.alias))
@@ -141,7 +143,8 @@ impl EngineDevice {
         Ok(Device::Driven { link: near, netns: netns_id, drive: backend, adopted: is_adopted })
     }
 
-    /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was deleted with its container.
+    /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was
+    /// deleted with its container.
     fn locate_device(&self) -> Result<Option<(Netns, Link)>, DeviceError> {
         for result in self.target_netns.iter().map(Netns::open).chain([Netns::current()]) {
             let netns = match result {

@@ -9,7 +9,8 @@ use dataplane::worker::WorkerError;
 use pipelines::tables::fdb;
 use thiserror::Error;
 
-/// How long to wait for workers to switch to new tables, which they do with their next batch, before they count as unresponsive.
+/// How long to wait for workers to switch to new tables, which they do with their next batch,
+/// before they count as unresponsive.
 pub(super) const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error of the data plane.

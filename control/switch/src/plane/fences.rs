@@ -1,7 +1,8 @@
 //! Separates silent peers from the endpoints that have reused an address.
 //!
-//! While a peer's daemon is down, its kernel goes on forwarding flows for the endpoints that it last knew. A new endpoint with the address
-//! of a removed one would receive the packets of the old connections, and could answer them with the old one's permissions.
+//! While a peer's daemon is down, its kernel goes on forwarding flows for the endpoints that it
+//! last knew. A new endpoint with the address of a removed one would receive the packets of the old
+//! connections, and could answer them with the old one's permissions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -28,11 +29,13 @@ type Released = (String, IpAddr);
 pub(crate) struct Fences {
     /// The releases of the last [`DETECTION_TIME`]. The earliest is first.
     recent: VecDeque<(Released, Instant)>,
-    /// The releases that each silent peer does not know of, by its name. A silent peer is dead, but still has endpoints.
+    /// The releases that each silent peer does not know of, by its name. A silent peer is dead, but
+    /// still has endpoints.
     unknown_by_peer: BTreeMap<String, BTreeSet<Released>>,
     /// The same, with the numbers that the tables use.
     resolved: Vec<(PortId, Vec<Neighbor>)>,
-    /// Whether this process has yet to learn which peers are silent, so that those of the previous process count as such.
+    /// Whether this process has yet to learn which peers are silent, so that those of the previous
+    /// process count as such.
     is_recovering: bool,
     state_dir: Option<PathBuf>,
     /// The ports that have a fence in the published tables.
@@ -57,7 +60,8 @@ impl Fences {
         std::mem::take(&mut self.is_recovering) && self.follow(&[], model, Instant::now())
     }
 
-    /// Records the changes that lead to `model`. Returns whether the fences have changed, so that the tables must be published again.
+    /// Records the changes that lead to `model`. Returns whether the fences have changed, so that
+    /// the tables must be published again.
     pub(crate) fn follow(&mut self, changes: &[Change], model: &Model, now: Instant) -> bool {
         self.recent.extend(changes.iter().flat_map(released_by).map(|released| (released, now)));
         let expired = self.recent.partition_point(|(_, time)| *time + DETECTION_TIME < now);

@@ -58,7 +58,8 @@ impl Budget {
         Some(self.charge(queues.get(), u32::try_from(depth).ok()?))
     }
 
-    /// Charges the budget for queues that already exist and hold `fill_depth` frames each, as after a hot restart.
+    /// Charges the budget for queues that already exist and hold `fill_depth` frames each, as after
+    /// a hot restart.
     pub(super) fn charge(&self, queues: u32, fill_depth: u32) -> Grant {
         let queues = queues as usize;
         self.reserved.frames.fetch_add(queues * fill_depth as usize, Relaxed);

@@ -21,7 +21,8 @@ const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 pub(super) enum FrameMatch<'a> {
     /// Every frame: the host does not use the device.
     All(Io),
-    /// Frames for these MAC addresses on a parent device. `has_veths` is set if the parent has endpoints whose flows can be offloaded.
+    /// Frames for these MAC addresses on a parent device. `has_veths` is set if the parent has
+    /// endpoints whose flows can be offloaded.
     Macs { io: Io, macs: &'a MacSet, has_veths: bool },
     /// Tunnel packets from peers, on a device shared with the host.
     Tunnels(Transport, &'a Tunnels),
@@ -61,8 +62,8 @@ impl Tunnels {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// Returns an error if the local tunnel address is not usable. It tests by binding a socket, which also fails during duplicate address
-    /// detection.
+    /// Returns an error if the local tunnel address is not usable. It tests by binding a socket,
+    /// which also fails during duplicate address detection.
     pub(super) fn missing_address(&self) -> Option<MissingAddress> {
         if self.address.is_unspecified() {
             return Some(MissingAddress::Unconfigured);
@@ -88,7 +89,8 @@ impl FrameMatch<'_> {
         }
     }
 
-    /// If the configuration requires AF_XDP, advice on the setting to change so that kernel sockets can be used instead.
+    /// If the configuration requires AF_XDP, advice on the setting to change so that kernel sockets
+    /// can be used instead.
     pub(super) fn fallback_advice(&self) -> Option<&'static str> {
         self.requires_xdp().then_some(match self {
             Self::All(_) => "set io = \"auto\" for this port",
@@ -99,7 +101,8 @@ impl FrameMatch<'_> {
         })
     }
 
-    /// Whether any published port uses direct server return. Such ports need AF_XDP, because the kernel's conntrack cannot track them.
+    /// Whether any published port uses direct server return. Such ports need AF_XDP, because the
+    /// kernel's conntrack cannot track them.
     pub(super) fn has_dsr_ports(&self) -> bool {
         matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())
     }

@@ -1,5 +1,6 @@
-//! The TAP of a virtual machine. The hypervisor holds its queues, and heddle serves the kernel's side with one packet socket, as it does
-//! a veth. The TAP is persistent, so it outlives both programs, and it has carrier while a hypervisor has it open.
+//! The TAP of a virtual machine. The hypervisor holds its queues, and heddle serves the kernel's
+//! side with one packet socket, as it does a veth. The TAP is persistent, so it outlives both
+//! programs, and it has carrier while a hypervisor has it open.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -145,7 +146,8 @@ impl Opener {
         access.user = resolve("user", &self.user, user_id)?;
         access.group = resolve("group", &self.group, group_id)?;
         access.is_multi_queue = self.is_multi_queue;
-        // Anybody could open a TAP that has neither (`tun_not_capable` in Linux's `drivers/net/tun.c`).
+        // Anybody could open a TAP that has neither (`tun_not_capable` in Linux's
+        // `drivers/net/tun.c`).
         if access.group.is_none() {
             access.user.get_or_insert(0);
         }

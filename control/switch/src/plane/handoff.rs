@@ -53,7 +53,8 @@ pub struct PlaneHandoff {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PortHandoff {
     pub(super) name: String,
-    /// Identifies the device and I/O mode. The new process reuses the queues only if it computes the same key.
+    /// Identifies the device and I/O mode. The new process reuses the queues only if it computes
+    /// the same key.
     #[serde(rename = "place")]
     pub(super) queue_key: String,
     /// The `Debug` output of the port's spec.
@@ -67,7 +68,8 @@ pub(super) struct PortHandoff {
     /// Whether the second half of each queue's sockets is for ESP.
     #[serde(rename = "is_sealed")]
     pub(super) has_esp: bool,
-    /// The queue of each worker that receives from the device; empty if the queues cannot be handed over.
+    /// The queue of each worker that receives from the device; empty if the queues cannot be handed
+    /// over.
     pub(super) queues: Vec<Queue<FdIndex>>,
     /// The queues of an AF_XDP port, where a worker may have several sockets. Commit 147231e reads
     /// one socket per worker from `queues`; it ignores this field and reopens the port.
@@ -170,7 +172,8 @@ impl Plane {
 }
 
 impl PortHandoff {
-    /// Describes an open port for the new process; `None` if the port is closed or has no kernel device.
+    /// Describes an open port for the new process; `None` if the port is closed or has no kernel
+    /// device.
     fn from_port(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
         let (link, has_esp, backend) = match &port.device {
             Device::Tap { .. } => (None, false, "tap".to_owned()),

@@ -21,8 +21,8 @@ use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
 pub(super) enum HostDevice {
     /// An endpoint's device, in `netns` or else in the host's namespace.
     Existing { netns: Option<PathBuf>, name: String, io: Io, mtu: Mtu },
-    /// The parent of networks, shared with the host. `has_veths` is set if one of its endpoints can have
-    /// offloaded flows.
+    /// The parent of networks, shared with the host. `has_veths` is set if one of its endpoints can
+    /// have offloaded flows.
     Parent { name: String, io: Io, macs: MacSet, mtu: Mtu, has_veths: bool },
     /// The device that carries the tunnels, shared with the host.
     Underlay { name: String, io: Transport, tunnels: Tunnels, required_mtu: Option<RequiredMtu> },

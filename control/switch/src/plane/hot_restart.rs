@@ -21,17 +21,19 @@ impl Plane {
         self.inherited.iter().flat_map(InheritedState::warnings).collect()
     }
 
-    /// Why a conntrack table of the old process could not be taken over, if so. Continuing would then break its connections.
+    /// Why a conntrack table of the old process could not be taken over, if so. Continuing would
+    /// then break its connections.
     pub fn conntrack_takeover_error(&self) -> Option<&str> {
         self.inherited.as_ref()?.conntrack_error.as_deref()
     }
 
-    /// Pauses the workers, the host stack and DNS after draining their pending packets, and releases
-    /// packet memory for another process.
+    /// Pauses the workers, the host stack and DNS after draining their pending packets, and
+    /// releases packet memory for another process.
     pub fn pause(&self) -> Result<(), WorkerError> {
         let ledger = &self.resources.ledger;
         self.workers.drain()?;
-        // Pause DNS and the host stack between two drains of the workers, because they may still reply to the last packets.
+        // Pause DNS and the host stack between two drains of the workers, because they may still
+        // reply to the last packets.
         self.host_stack.drain();
         self.dns.pause();
         self.host_stack.rest(ledger);
@@ -45,7 +47,8 @@ impl Plane {
     // a core behind them.
     pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
         let old_policy = Scheduling::FIRST.begin();
-        // Raise the host stack's priority first: workers at real-time priority may never yield their cores to it.
+        // Raise the host stack's priority first: workers at real-time priority may never yield
+        // their cores to it.
         let old_host_policy = self.host_stack.schedule(Scheduling::URGENT);
         let result = self.workers.set_scheduling(repeat(Scheduling::URGENT)).and_then(|policies| {
             let result = work();
@@ -64,7 +67,8 @@ impl Plane {
         self.resume_with_ports(&Ports::default())
     }
 
-    /// Like [`Plane::resume`]. A new process also tracks the connections that the old one has offloaded on `ports`.
+    /// Like [`Plane::resume`]. A new process also tracks the connections that the old one has
+    /// offloaded on `ports`.
     pub fn resume_with_ports(&self, ports: &Ports) -> Result<(), WorkerError> {
         let reclaim = if self.is_taking_over() { Reclaim::Free } else { Reclaim::All };
         self.conntrack.tables.import_inherited(self.now().tick());
@@ -84,7 +88,8 @@ impl Plane {
         Ok(())
     }
 
-    /// Completes a hot restart after the old process has exited, and returns the state inherited from it. `None` outside a hot restart.
+    /// Completes a hot restart after the old process has exited, and returns the state inherited
+    /// from it. `None` outside a hot restart.
     pub(super) fn finish_takeover(&mut self) -> Result<Option<InheritedState>, WorkerError> {
         let Some(inherited) = self.inherited.take() else { return Ok(None) };
         self.resources.store.finish_takeover();

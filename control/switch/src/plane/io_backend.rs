@@ -81,8 +81,9 @@ impl<'a> OpenRequest<'a> {
         }
     }
 
-    /// How many workers receive from the device, if it has packet or UDP sockets. heddle's veths have a single socket: there may be hundreds,
-    /// and a process that exits waits for one RCU grace period per packet socket.
+    /// How many workers receive from the device, if it has packet or UDP sockets. heddle's veths
+    /// have a single socket: there may be hundreds, and a process that exits waits for one RCU
+    /// grace period per packet socket.
     fn receiver_count(&self) -> usize {
         if self.is_own_device { 1 } else { self.workers.len() }
     }
@@ -142,7 +143,8 @@ pub(super) fn reopen_sockets(
 ) -> Result<OpenedBackend, IoBackendError> {
     let reason = match xdp_unreachable_peer {
         Some(error) => BackendReason::NoXdp(error.to_string()),
-        // Pass `false` for zero-copy support: a device that has it would use AF_XDP even without published ports.
+        // Pass `false` for zero-copy support: a device that has it would use AF_XDP even without
+        // published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
     open_sockets(request, reason)
@@ -175,8 +177,8 @@ fn choose(
     Ok((if uses_xdp { BackendKind::Xdp } else { BackendKind::Sockets }, reason))
 }
 
-/// Opens packet or UDP sockets for a port. UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
-/// cannot be opened are retried later.
+/// Opens packet or UDP sockets for a port. UDP sockets are not bound to the device, since the
+/// kernel routes their packets. ESP sockets that cannot be opened are retried later.
 fn open_sockets(
     request: &OpenRequest<'_>,
     why: BackendReason,
@@ -226,8 +228,8 @@ pub(super) fn udp_queues(
     Ok(sockets.into_iter().map(move |sockets| Box::new(udp::Queue::new(id, sockets)) as _))
 }
 
-/// Each worker's queue, from one packet socket per worker or from a single one. The port's number selects the worker that reads a single
-/// socket, and all workers transmit on it.
+/// Each worker's queue, from one packet socket per worker or from a single one. The port's number
+/// selects the worker that reads a single socket, and all workers transmit on it.
 fn share_out(request: &OpenRequest<'_>, sockets: Vec<Socket>) -> Vec<Box<dyn Port>> {
     let receiver = |socket| Box::new(Queue::new(request.port, socket)) as Box<dyn Port>;
     let [socket] = &sockets[..] else { return sockets.into_iter().map(receiver).collect() };
@@ -270,8 +272,8 @@ fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {
     if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
 }
 
-/// The BPF socket filter that keeps offloaded packets from also reaching the workers. The offload programs are loaded on demand only for a
-/// device that heddle created.
+/// The BPF socket filter that keeps offloaded packets from also reaching the workers. The offload
+/// programs are loaded on demand only for a device that heddle created.
 fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
     let programs = request.resources.offload();
     match request.frame_match {

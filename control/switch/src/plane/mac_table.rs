@@ -14,7 +14,8 @@ use pipelines::tables::fdb::{self, Sweeper};
 use super::PlaneError;
 use super::workers::quiesce;
 
-/// The number of entries at which the MAC table is moved to huge pages, because lookups start to miss the TLB.
+/// The number of entries at which the MAC table is moved to huge pages, because lookups start to
+/// miss the TLB.
 const HUGE_FDB_ENTRIES: usize = 256;
 const MAX_PORTS: usize = 1 << 16;
 
@@ -22,9 +23,11 @@ pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     ports_to_flush: RefCell<BTreeSet<PortId>>,
-    /// Whether the last ageing pass found the table empty. All current entries were then learned since, so none belongs to a removed port.
+    /// Whether the last ageing pass found the table empty. All current entries were then learned
+    /// since, so none belongs to a removed port.
     was_empty: bool,
-    /// The earliest time at which an entry can age out; `None` if the forwarding tables have changed since the last pass.
+    /// The earliest time at which an entry can age out; `None` if the forwarding tables have
+    /// changed since the last pass.
     next_expiry: Option<Tick>,
 }
 
@@ -40,7 +43,8 @@ impl MacTable {
         }
     }
 
-    /// Makes the next sweep check all entries, since new forwarding tables may have other ports and ageing times.
+    /// Makes the next sweep check all entries, since new forwarding tables may have other ports and
+    /// ageing times.
     pub(super) fn invalidate(&mut self) {
         self.next_expiry = None;
     }
@@ -73,11 +77,13 @@ impl MacTable {
             // Convert only a few pages to huge pages per call, to keep the call short.
             self.table.collapse(4);
         }
-        // Skip the sweep during a hot restart: the old process's workers also read the table, and this one cannot wait for them.
+        // Skip the sweep during a hot restart: the old process's workers also read the table, and
+        // this one cannot wait for them.
         if entry_count == 0 || is_taking_over {
             return Ok(());
         }
-        // A pass reads the whole table, which takes several milliseconds. In a fuller table workers evict entries, whose slots only a pass frees.
+        // A pass reads the whole table, which takes several milliseconds. In a fuller table workers
+        // evict entries, whose slots only a pass frees.
         let is_sparse = entry_count < self.sweeper.buckets() / 2;
         let is_early = self.next_expiry.is_some_and(|expiry| now.age(expiry) > 0);
         if is_sparse && is_early && ports_to_flush.is_empty() {

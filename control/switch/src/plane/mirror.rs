@@ -33,7 +33,8 @@ impl Ports {
     }
 }
 
-/// The port to which an endpoint's packets are mirrored. `None` if that port is itself mirrored, since copies could loop.
+/// The port to which an endpoint's packets are mirrored. `None` if that port is itself mirrored,
+/// since copies could loop.
 fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
     let spec = endpoint.spec.mirror.clone()?;
     let destination = model.endpoints.get(&spec.port)?;

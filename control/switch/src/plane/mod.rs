@@ -114,7 +114,8 @@ use workers::Workers;
 /// A port's counters, by worker.
 pub type CountersByWorker = Vec<Arc<PortCounters>>;
 
-/// The control thread's handle on the data plane: packet memory, worker threads and forwarding tables.
+/// The control thread's handle on the data plane: packet memory, worker threads and forwarding
+/// tables.
 pub struct Plane {
     workers: Workers,
     pub(crate) host_stack: Host,
@@ -186,7 +187,8 @@ impl Plane {
         &self.workers.learn_counters
     }
 
-    /// The counters of new connections: one set per worker, and one for the task that maintains offloaded flows.
+    /// The counters of new connections: one set per worker, and one for the task that maintains
+    /// offloaded flows.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
         &self.workers.balance_counters
     }
@@ -211,8 +213,9 @@ impl Plane {
         self.started_at.elapsed()
     }
 
-    /// Leaves packets in the ports' queues until the first publication, because the empty tables would drop them. That matters after a restart: the
-    /// kernel has gone on forwarding offloaded flows, and the packets of those that the start revokes must not be lost.
+    /// Leaves packets in the ports' queues until the first publication, because the empty tables
+    /// would drop them. That matters after a restart: the kernel has gone on forwarding offloaded
+    /// flows, and the packets of those that the start revokes must not be lost.
     pub(crate) fn hold_packets(&mut self) -> Result<(), PlaneError> {
         Ok(self.workers.set_held(true)?)
     }

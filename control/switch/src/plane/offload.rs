@@ -29,7 +29,8 @@ pub(super) use port::PortOffload;
 
 pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
-    /// Counts drops on the way from the kernel VXLAN device to the workers; `None` if the underlay has no such device.
+    /// Counts drops on the way from the kernel VXLAN device to the workers; `None` if the underlay
+    /// has no such device.
     slow_path_drops: RefCell<Option<vxlan::SlowPathDrops>>,
     transit: TransitVeth,
     is_first_update: bool,
@@ -52,13 +53,15 @@ pub(super) struct OffloadContext<'a> {
     pub tables: &'a Tables,
 }
 
-/// An error in attaching a tc program. It is only logged, since workers then forward the port's flows.
+/// An error in attaching a tc program. It is only logged, since workers then forward the port's
+/// flows.
 type AttachError = Box<dyn std::error::Error + Send + Sync>;
 
 const DEVICE_GONE: &str = "the device is gone";
 
 impl FlowOffload {
-    /// Creates the [`Sweeper`], which revalidates flows by running the pipeline with `state`, and gives each worker a flow installer.
+    /// Creates the [`Sweeper`], which revalidates flows by running the pipeline with `state`, and
+    /// gives each worker a flow installer.
     pub(super) fn start(
         programs: &Programs,
         workers: &mut Workers,
@@ -86,12 +89,14 @@ impl FlowOffload {
         self.sweeper.borrow_mut().sweep(tables, now, monotonic().into());
     }
 
-    /// Revokes the offloaded flows in `scope` whose forwarding decision differs under the new `tables`.
+    /// Revokes the offloaded flows in `scope` whose forwarding decision differs under the new
+    /// `tables`.
     pub(super) fn revalidate(&self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.sweeper.borrow_mut().revalidate_in(scope, tables, now, monotonic().into());
     }
 
-    /// Attaches the missing tc programs, and tells the [`Sweeper`] and the workers which devices have a program.
+    /// Attaches the missing tc programs, and tells the [`Sweeper`] and the workers which devices
+    /// have a program.
     pub(super) fn update(
         &mut self,
         context: &OffloadContext<'_>,
@@ -167,8 +172,8 @@ impl FlowOffload {
 }
 
 impl Plane {
-    /// Tracks the connections that the kernel has opened for a process of release 713f164, which forwards no more. Replies that wait in
-    /// the queues would otherwise leave untranslated.
+    /// Tracks the connections that the kernel has opened for a process of release 713f164, which
+    /// forwards no more. Replies that wait in the queues would otherwise leave untranslated.
     pub(super) fn track_inherited_flows(&self, ports: &Ports) {
         let Some(programs) = self.resources.offload().loaded() else { return };
         let tables = self.tables();
@@ -205,8 +210,9 @@ impl Plane {
     }
 }
 
-/// Attaches the tc program to heddle's end of a new veth while that end is still down: a device drops outgoing packets
-/// while the kernel adds a qdisc. [`Plane::update_offload_ports`] repeats this, and reports a failure.
+/// Attaches the tc program to heddle's end of a new veth while that end is still down: a device
+/// drops outgoing packets while the kernel adds a qdisc. [`Plane::update_offload_ports`] repeats
+/// this, and reports a failure.
 pub(super) fn prepare_veth(resources: &PortResources, near: &Link) {
     if let Some(programs) = resources.offload().loaded() {
         let _ = attach_to_veth(resources, programs, near);

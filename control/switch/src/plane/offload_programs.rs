@@ -1,4 +1,5 @@
-//! The tc programs of flow offload. They are loaded when the first veth is created, and unloaded when heddle removes all its devices.
+//! The tc programs of flow offload. They are loaded when the first veth is created, and unloaded
+//! when heddle removes all its devices.
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher, RandomState};
@@ -85,7 +86,8 @@ impl OffloadPrograms {
         format!("heddle-{:08x}", fnv1a(self.netns_name.bytes()) >> 32)
     }
 
-    /// The tc handle of this instance's filters on host devices, which another heddle instance may also use.
+    /// The tc handle of this instance's filters on host devices, which another heddle instance may
+    /// also use.
     pub(super) fn tc_handle(&self) -> u32 {
         u32::try_from(fnv1a(self.netns_name.bytes()) >> 32).unwrap_or_default() | 1
     }

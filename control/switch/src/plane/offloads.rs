@@ -13,7 +13,8 @@ pub struct DisabledOffloads {
     features: Vec<&'static str>,
 }
 
-/// The first of the ethtool features `names` that is on and cannot be turned off. The device must be in the current namespace.
+/// The first of the ethtool features `names` that is on and cannot be turned off. The device must
+/// be in the current namespace.
 pub(super) fn find_fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, IoBackendError> {
     let mut features = ethtool::features(&link.name)?.into_iter();
     let fixed_feature = features
@@ -22,8 +23,9 @@ pub(super) fn find_fixed_on(link: &Link, names: &[&str]) -> Result<Option<String
 }
 
 impl DisabledOffloads {
-    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. With `adopted`, the previous process is
-    /// assumed to have disabled it, so it is restored later even if it is already off.
+    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. With
+    /// `adopted`, the previous process is assumed to have disabled it, so it is restored later even
+    /// if it is already off.
     pub(super) fn disable_vlan_stripping(
         link: &Link,
         adopted: bool,

@@ -1,7 +1,8 @@
-//! Recovers open TCP connections from the endpoints' own sockets, if a start finds no conntrack table. Versions before 0.3.0 leave none.
+//! Recovers open TCP connections from the endpoints' own sockets, if a start finds no conntrack
+//! table. Versions before 0.3.0 leave none.
 //!
-//! Without an entry, an ACL would take the end with the higher port for the initiator, and a backend's segment would reach its client
-//! untranslated, which resets the connection.
+//! Without an entry, an ACL would take the end with the higher port for the initiator, and a
+//! backend's segment would reach its client untranslated, which resets the connection.
 
 use base::host_listeners::{TcpConnection, tcp_connections};
 use dataplane::ids::SegmentId;
@@ -11,7 +12,8 @@ use pipelines::{acl, nat};
 use super::{Plane, Port, Ports};
 
 impl Plane {
-    /// Tracks the connections that still have offloaded flows, unless their table was inherited. Those flows name their backends.
+    /// Tracks the connections that still have offloaded flows, unless their table was inherited.
+    /// Those flows name their backends.
     pub(crate) fn recover_offloaded_connections(&self, ports: &Ports) {
         let [is_lost, _] = self.conntrack.tables.are_lost;
         let [is_needed, _] = self.tables().uses_conntrack();
@@ -20,7 +22,8 @@ impl Plane {
         }
     }
 
-    /// Tracks the open connections of endpoints with an ACL, unless their table was inherited. The rules decide at the next packet.
+    /// Tracks the open connections of endpoints with an ACL, unless their table was inherited. The
+    /// rules decide at the next packet.
     pub(crate) fn recover_acl_flows(&mut self, ports: &Ports) {
         let [_, is_lost] = self.conntrack.tables.are_lost;
         let tables = self.tables();
@@ -39,8 +42,8 @@ impl Plane {
         }
     }
 
-    /// Tracks the open connections from a network's endpoints to its services, unless their table was inherited. The published tables
-    /// must have all backends.
+    /// Tracks the open connections from a network's endpoints to its services, unless their table
+    /// was inherited. The published tables must have all backends.
     pub(crate) fn recover_service_connections(&mut self, ports: &Ports, segment: SegmentId) {
         let [is_lost, _] = self.conntrack.tables.are_lost;
         let tables = self.tables();

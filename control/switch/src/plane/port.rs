@@ -49,7 +49,8 @@ pub struct Port {
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
     open_count: u32,
-    /// Whether the namespace of a runtime's container has ended. A later one at its path belongs to another container.
+    /// Whether the namespace of a runtime's container has ended. A later one at its path belongs to
+    /// another container.
     is_abandoned: bool,
     limits: RateLimits,
     closed_stats: Option<XskStats>,
@@ -120,14 +121,16 @@ pub enum Device {
     Waiting {
         /// Why the port is closed.
         reason: String,
-        /// When opening was last attempted. It is retried after an interval, or as soon as the namespace changes.
+        /// When opening was last attempted. It is retried after an interval, or as soon as the
+        /// namespace changes.
         tried: Instant,
         /// The namespace in which the attempt failed.
         netns: Option<Identity>,
         /// Whether a device or an address was missing. If so, a link event triggers the next
         /// attempt.
         missing: bool,
-        /// The pins of a previous process's XDP program, which stays attached and drops heddle's frames while the port is closed.
+        /// The pins of a previous process's XDP program, which stays attached and drops heddle's
+        /// frames while the port is closed.
         left: Option<InheritedPins>,
     },
 }
@@ -172,12 +175,14 @@ impl Port {
         }
     }
 
-    /// The number of times that the port has been opened; `None` while it is closed. A new value may mean a new container.
+    /// The number of times that the port has been opened; `None` while it is closed. A new value
+    /// may mean a new container.
     pub fn open_generation(&self) -> Option<u32> {
         (!matches!(self.device, Device::Waiting { .. })).then_some(self.open_count)
     }
 
-    /// Whether the port has sockets on a device with carrier. A guest's TAP has that while a hypervisor has it open.
+    /// Whether the port has sockets on a device with carrier. A guest's TAP has that while a
+    /// hypervisor has it open.
     pub fn has_carrier(&self) -> bool {
         matches!(&self.device, Device::Driven { link, .. } if link.carrier)
     }
@@ -205,13 +210,14 @@ impl Port {
         }
     }
 
-    /// Whether the port uses AF_XDP, so that heddle must resolve next hops, write Ethernet headers and complete checksums itself.
+    /// Whether the port uses AF_XDP, so that heddle must resolve next hops, write Ethernet headers
+    /// and complete checksums itself.
     pub fn uses_af_xdp(&self) -> bool {
         self.backend().is_some_and(IoBackend::is_xdp)
     }
 
-    /// Whether the underlay has a pending switch between UDP sockets and AF_XDP, after a change of published ports or routes. False once
-    /// the switch has failed.
+    /// Whether the underlay has a pending switch between UDP sockets and AF_XDP, after a change of
+    /// published ports or routes. False once the switch has failed.
     pub fn has_pending_io_change(&self) -> bool {
         underlay::needs_other_backend(self)
     }
@@ -262,7 +268,8 @@ impl Port {
         self.xdp_unreachable_peer.is_some()
     }
 
-    /// Records the peer that AF_XDP cannot reach, if any. After a change, a failed switch to AF_XDP is retried at once.
+    /// Records the peer that AF_XDP cannot reach, if any. After a change, a failed switch to AF_XDP
+    /// is retried at once.
     pub(super) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
         if self.xdp_unreachable_peer != peer
             && let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device
@@ -272,8 +279,8 @@ impl Port {
         self.xdp_unreachable_peer = peer;
     }
 
-    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or is an existing device in a namespace
-    /// whose link events are not monitored.
+    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or
+    /// is an existing device in a namespace whose link events are not monitored.
     pub(crate) fn needs_polling(&self) -> bool {
         match (&self.device, &self.spec) {
             (Device::Tap { .. } | Device::Memory(_), _) => false,

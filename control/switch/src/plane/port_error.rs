@@ -27,7 +27,8 @@ pub(super) enum PortError {
         error: Box<IoBackendError>,
         /// Advice on a configuration change that would let the port open.
         advice: Option<&'static str>,
-        /// The pins of a previous process's XDP program, which stays attached while the port is closed.
+        /// The pins of a previous process's XDP program, which stays attached while the port is
+        /// closed.
         left: Option<InheritedPins>,
     },
     /// The old process of a hot restart has not handed over the port's queues.

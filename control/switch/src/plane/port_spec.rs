@@ -44,8 +44,8 @@ pub(super) trait DeviceKind {
     /// The namespace in which the device is opened, if that exists.
     fn netns(&self) -> Option<Identity>;
 
-    /// A key that identifies the device and its I/O mode, and is stable across versions. A hot restart reuses queues only if their keys
-    /// match.
+    /// A key that identifies the device and its I/O mode, and is stable across versions. A hot
+    /// restart reuses queues only if their keys match.
     fn queue_key(&self) -> Option<String>;
 
     /// Applies changed settings to an open device that heddle created.
@@ -123,8 +123,9 @@ impl Deref for PortSpec {
     }
 }
 
-/// A hot restart compares this output across versions, and reconfigures a device if it differs. That
-/// would remove addresses that a container has added, so container devices keep the released format.
+/// A hot restart compares this output across versions, and reconfigures a device if it differs.
+/// That would remove addresses that a container has added, so container devices keep the released
+/// format.
 impl fmt::Debug for PortSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -148,7 +149,8 @@ impl fmt::Debug for PortSpec {
 struct MemoryDevice;
 
 impl DeviceKind for MemoryDevice {
-    /// Creates the port's single queue on one worker. The other workers hand the port's packets to that worker.
+    /// Creates the port's single queue on one worker. The other workers hand the port's packets to
+    /// that worker.
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let id = queues.port.id();
         let workers = queues.worker_count();

@@ -1,4 +1,5 @@
-//! The set of all ports (endpoints, uplinks, underlay): adds, changes and removes them for the switch.
+//! The set of all ports (endpoints, uplinks, underlay): adds, changes and removes them for the
+//! switch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,8 +43,8 @@ impl Ports {
     }
 
     /// Adds an endpoint's port: opens its device and gives every worker a queue. The carrier stays
-    /// off until [`Ports::raise_carriers`]. If the container does not exist yet, the port waits for it.
-    /// A device error is not returned, but recorded in the port.
+    /// off until [`Ports::raise_carriers`]. If the container does not exist yet, the port waits for
+    /// it. A device error is not returned, but recorded in the port.
     pub fn attach(
         &mut self,
         plane: &Plane,
@@ -55,7 +56,8 @@ impl Ports {
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
-    /// Adds the port of an endpoint of `model` as [`Ports::attach`] does, or updates it as [`Ports::change`] does. It may be a guest's.
+    /// Adds the port of an endpoint of `model` as [`Ports::attach`] does, or updates it as
+    /// [`Ports::change`] does. It may be a guest's.
     pub(crate) fn put_endpoint(
         &mut self,
         plane: &Plane,
@@ -72,7 +74,8 @@ impl Ports {
         }
     }
 
-    /// Makes [`Ports::attach`] leave the queues that it adopts from the descriptor store to [`Ports::finish_batch`].
+    /// Makes [`Ports::attach`] leave the queues that it adopts from the descriptor store to
+    /// [`Ports::finish_batch`].
     pub(crate) fn begin_batch(plane: &Plane) {
         plane.workers.batch.replace(Some(Vec::new()));
     }
@@ -159,13 +162,15 @@ impl Ports {
 
     /// Raises the carrier of these endpoints' devices.
     pub fn raise_carriers(&self, plane: &Plane, ports: &[PortId]) {
-        // A device whose queues come from the descriptor store has kept its carrier, and its neighbour requests have waited.
+        // A device whose queues come from the descriptor store has kept its carrier, and its
+        // neighbour requests have waited.
         let ports = ports.iter().filter_map(|port| self.ports.get(port));
         let ports: Vec<_> = ports.filter(|port| !port.is_stored()).collect();
         carrier::raise_carriers(&plane.resources, &ports);
     }
 
-    /// Adds the queues that were opened or changed since the last call to systemd's descriptor store.
+    /// Adds the queues that were opened or changed since the last call to systemd's descriptor
+    /// store.
     pub(crate) fn store_queues(&mut self, plane: &Plane) {
         // Until a hot restart is complete, a device may still have the old process's configuration.
         if !plane.is_taking_over() && plane.resources.store.is_persistent() {
@@ -191,8 +196,9 @@ impl Ports {
     /// must no longer refer to the port.
     pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
-        // The last close of a packet socket waits about 10 ms for an RCU grace period, and the container engine waits for this function. So
-        // duplicate the sockets, and close the duplicates on a separate thread.
+        // The last close of a packet socket waits about 10 ms for an RCU grace period, and the
+        // container engine waits for this function. So duplicate the sockets, and close the
+        // duplicates on a separate thread.
         let sockets = match (&port.spec, port.backend()) {
             (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => {
                 plane.workers.duplicate_fds(port.id())
@@ -237,7 +243,8 @@ impl Ports {
         self.ports.values_mut().try_for_each(|port| port.finish_takeover(plane, &inherited))
     }
 
-    /// Tells the underlay's port about a peer that AF_XDP cannot reach; `None` if AF_XDP reaches all peers.
+    /// Tells the underlay's port about a peer that AF_XDP cannot reach; `None` if AF_XDP reaches
+    /// all peers.
     pub(crate) fn set_xdp_unreachable_peer(&mut self, underlay: PortId, peer: Option<String>) {
         if let Some(port) = self.ports.get_mut(&underlay) {
             port.set_xdp_unreachable_peer(peer);
@@ -265,8 +272,8 @@ impl Ports {
         Ok(!events.is_empty())
     }
 
-    /// Like [`Ports::reconcile_devices`], but returns the link events and the ports that it has opened. The caller raises their carriers and
-    /// stores their queues.
+    /// Like [`Ports::reconcile_devices`], but returns the link events and the ports that it has
+    /// opened. The caller raises their carriers and stores their queues.
     pub(crate) fn reconcile(
         &mut self,
         plane: &Plane,

@@ -21,7 +21,8 @@ pub struct Prediction {
     pub mtu_mismatch: Option<String>,
 }
 
-/// Predicts the I/O backends of the underlay, the parent devices and the ports of kind `device` in the calling thread's namespace.
+/// Predicts the I/O backends of the underlay, the parent devices and the ports of kind `device` in
+/// the calling thread's namespace.
 pub fn predict(model: &Model) -> Vec<Prediction> {
     // The underlay's backend can depend on the published ports.
     let listeners = model.services.values().flat_map(|service| &service.ports);

@@ -109,7 +109,8 @@ impl PortResources {
         get_or_try_init(&self.netns, || {
             let netns = match Netns::open(self.offload.netns_name()) {
                 Err(error) if error.is_not_found() => Netns::create(self.offload.netns_name())?,
-                // The path is no longer a namespace: its bind mount disappeared with a previous process's mount namespace.
+                // The path is no longer a namespace: its bind mount disappeared with a previous
+                // process's mount namespace.
                 Err(netns::Error::NotNamespace(_)) => {
                     Netns::remove(self.offload.netns_name())?;
                     Netns::create(self.offload.netns_name())?
@@ -160,8 +161,8 @@ impl PortResources {
         PortLinkEvents { private_netns, host_netns, other_netns: LinkEvents::OfAny }
     }
 
-    /// Removes the descriptors, pins and devices that previous runs left and that are no longer configured. Call
-    /// it at startup, after all ports have been opened.
+    /// Removes the descriptors, pins and devices that previous runs left and that are no longer
+    /// configured. Call it at startup, after all ports have been opened.
     pub fn sweep(&mut self) -> Result<(), PortResourcesError> {
         self.store.remove_unclaimed(Kind::Port);
         self.store.remove_unclaimed(Kind::Underlay);
@@ -178,7 +179,8 @@ impl PortResources {
         Ok(())
     }
 
-    /// Removes the namespace, the pins, the stored descriptors and the offload programs. Call it when no port is left.
+    /// Removes the namespace, the pins, the stored descriptors and the offload programs. Call it
+    /// when no port is left.
     pub fn remove(&mut self) -> Result<(), PortResourcesError> {
         self.store.close();
         (self.umem, self.private_monitor) = Default::default();
@@ -206,7 +208,8 @@ impl PortResources {
     }
 }
 
-/// The devices that the kernel creates in every namespace: `lo`, and the fallback devices of the tunnel modules that are loaded.
+/// The devices that the kernel creates in every namespace: `lo`, and the fallback devices of the
+/// tunnel modules that are loaded.
 const BUILT_IN_DEVICES: [&str; 10] = [
     "lo", "tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "ip6tnl0",
     "ip6gre0",
@@ -217,7 +220,8 @@ pub(super) fn pin_directory(owner: &str) -> PathBuf {
     Path::new(MOUNT_POINT).join(OURS).join(owner)
 }
 
-/// Disables IPv6 in this namespace, so that heddle's veth ends send no ND or MLD (RFC 4861, RFC 3810).
+/// Disables IPv6 in this namespace, so that heddle's veth ends send no ND or MLD (RFC 4861, RFC
+/// 3810).
 fn disable_ipv6() -> io::Result<()> {
     fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
 }

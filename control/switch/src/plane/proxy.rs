@@ -26,9 +26,11 @@ use tokio::time::{sleep, timeout};
 use backends::{Backends, OriginalPorts};
 use datagram::Client;
 
-/// The maximum number of concurrent clients per socket. Further TCP connections wait; datagrams from further UDP clients are dropped.
+/// The maximum number of concurrent clients per socket. Further TCP connections wait; datagrams
+/// from further UDP clients are dropped.
 const MAX_CLIENTS: usize = 1024;
-/// The maximum number of concurrent clients of all sockets, which bounds memory and descriptors. Further clients are dropped.
+/// The maximum number of concurrent clients of all sockets, which bounds memory and descriptors.
+/// Further clients are dropped.
 const MAX_TOTAL_CLIENTS: usize = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The TCP keepalive idle time, which keeps conntrack entries of idle connections alive.
@@ -45,7 +47,8 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Proxy {
     runtime: Handle,
     client_permits: Arc<Semaphore>,
-    /// Looks up clients' original destination ports in conntrack. Started when the first port range is redirected to one socket.
+    /// Looks up clients' original destination ports in conntrack. Started when the first port range
+    /// is redirected to one socket.
     original_ports: Option<OriginalPorts>,
     /// Dropping this sender stops the thread.
     _stop: oneshot::Sender<()>,
@@ -78,8 +81,9 @@ impl Proxy {
         Ok(Self { runtime, client_permits, original_ports: None, _stop: stop_sender })
     }
 
-    /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets` that accepts it. `redirected` is a port
-    /// range that nftables redirects to this socket; serving it fails without access to conntrack.
+    /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets`
+    /// that accepts it. `redirected` is a port range that nftables redirects to this socket;
+    /// serving it fails without access to conntrack.
     pub(super) fn serve(
         &mut self,
         protocol: u8,
@@ -98,7 +102,8 @@ impl Proxy {
         // `IP_PKTINFO` must be enabled before the first datagram is queued.
         let setup_result =
             if protocol == protocol::TCP { Ok(()) } else { datagram::enable_packet_info(&socket) };
-        // The guard signals that the socket is closed, so it must be dropped last, also if the task is aborted before its first poll.
+        // The guard signals that the socket is closed, so it must be dropped last, also if the task
+        // is aborted before its first poll.
         let guarded_socket = (socket, open_guard);
         let task = self.runtime.spawn(async move {
             let (socket, _open_guard) = { guarded_socket };
@@ -283,7 +288,8 @@ mod tests {
         client.read_to_end(&mut echoed_bytes).unwrap();
         echo.join().unwrap();
         assert!(echoed_bytes == expected, "{} bytes", echoed_bytes.len());
-        // The backend has stopped listening, so the proxy must reset the next client. It may do so before `connect` returns.
+        // The backend has stopped listening, so the proxy must reset the next client. It may do so
+        // before `connect` returns.
         let result = net::TcpStream::connect(address).and_then(|mut client| client.read(&mut [0]));
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         drop(proxy);
@@ -295,7 +301,8 @@ mod tests {
         let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let socket = net::UdpSocket::bind("[::]:0").unwrap();
         socket.set_nonblocking(true).unwrap();
-        // Send to an address other than the kernel's default source address, to check that replies come from it.
+        // Send to an address other than the kernel's default source address, to check that replies
+        // come from it.
         let address = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
         let backend_addr = backend.local_addr().unwrap();
         let _served = served(protocol::UDP, socket, backend_addr);

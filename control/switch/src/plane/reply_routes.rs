@@ -1,8 +1,10 @@
-//! Source routes in the containers of an engine that are backends of a published service. A backend sees its external
-//! client's address, so without them it would reply by its default route, which may be another network's or missing.
-//! A client's address may also lie in the subnet of another of the container's networks, so they override the routes to those too.
+//! Source routes in the containers of an engine that are backends of a published service. A backend
+//! sees its external client's address, so without them it would reply by its default route, which
+//! may be another network's or missing. A client's address may also lie in the subnet of another of
+//! the container's networks, so they override the routes to those too.
 //!
-//! The engine configures the device, so the routes can be added only once it has brought the device up.
+//! The engine configures the device, so the routes can be added only once it has brought the device
+//! up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,7 +33,8 @@ struct RoutedDevice {
 }
 
 impl ReplyRoutes {
-    /// Notes the endpoints that have become backends, and removes the routes of those that are gone.
+    /// Notes the endpoints that have become backends, and removes the routes of those that are
+    /// gone.
     pub(crate) fn follow(&mut self, changes: &[Change], model: &Model) {
         for change in changes {
             self.follow_other_endpoints(change);
@@ -55,7 +58,8 @@ impl ReplyRoutes {
         }
     }
 
-    /// Adds the routes of the pending endpoints whose devices are up. `instance` is the prefix of their aliases.
+    /// Adds the routes of the pending endpoints whose devices are up. `instance` is the prefix of
+    /// their aliases.
     pub(crate) fn install(&mut self, instance: &str, model: &Model) {
         for name in std::mem::take(&mut self.pending) {
             let Some(endpoint) = model.endpoints.get(&name) else { continue };
@@ -93,7 +97,8 @@ impl ReplyRoutes {
         }
     }
 
-    /// Removes an endpoint's rules from a container that keeps running, as after `docker network disconnect`.
+    /// Removes an endpoint's rules from a container that keeps running, as after
+    /// `docker network disconnect`.
     fn remove(&mut self, name: &str) {
         let Some(device) = self.installed.remove(name) else { return };
         let result = open_if_present(&device.netns).and_then(|netlink| match netlink {
@@ -106,8 +111,8 @@ impl ReplyRoutes {
     }
 }
 
-/// Docker publishes a container's own ports on the endpoint that has its default route, so those need none. They are also open
-/// in each of its routed networks.
+/// Docker publishes a container's own ports on the endpoint that has its default route, so those
+/// need none. They are also open in each of its routed networks.
 fn needs_routes(model: &Model, service: &Service) -> bool {
     let routing = model.routing(&service.spec.network);
     let is_routed =

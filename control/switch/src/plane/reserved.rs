@@ -24,17 +24,20 @@ use super::proxy::{ProxiedSocket, Proxy};
 /// A transport protocol and port number.
 pub(crate) type PublishedPort = (u8, u16);
 
-/// A published range longer than this gets a socket only at its first port, so that its cost does not grow with its length.
+/// A published range longer than this gets a socket only at its first port, so that its cost does
+/// not grow with its length.
 const MAX_RESERVED_RANGE: usize = 128;
 const BACKLOG: i32 = 1024;
 /// How often the host's sockets are listed again while a local program occupies a published port.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The sockets that heddle binds to reserve published ports, and the conflicting sockets of local programs.
+/// The sockets that heddle binds to reserve published ports, and the conflicting sockets of local
+/// programs.
 #[derive(Debug, Default)]
 pub(crate) struct PortReservations {
     forwards: Vec<Forward>,
-    /// The ports that Docker's swarm also publishes. Another program's socket on one of them is not a conflict.
+    /// The ports that Docker's swarm also publishes. Another program's socket on one of them is not
+    /// a conflict.
     pub(crate) shared_with_swarm: BTreeSet<PublishedPort>,
     bound: BTreeMap<Reservation, ReservedSocket>,
     /// The sockets that could not be bound.
@@ -44,7 +47,8 @@ pub(crate) struct PortReservations {
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
     pub(super) inherited_sockets: Vec<(Reservation, OwnedFd)>,
-    /// Whether sockets were bound at the end of a hot restart. The next call of `retry_binds` reports that as a change.
+    /// Whether sockets were bound at the end of a hot restart. The next call of `retry_binds`
+    /// reports that as a change.
     has_bound_after_takeover: bool,
 }
 
@@ -86,7 +90,8 @@ struct ReservedSocket {
 struct Conflict {
     listener: Listener,
     program: String,
-    /// Whether the program has bound only a loopback address, while the port is also published on other addresses.
+    /// Whether the program has bound only a loopback address, while the port is also published on
+    /// other addresses.
     is_loopback_only: bool,
 }
 
@@ -108,7 +113,8 @@ impl PortReservations {
         }
         let old_list = std::mem::replace(&mut self.forwards, forwards);
         self.bind_missing();
-        // Find the added entries cheaply: both lists are sorted, so they differ only between their common prefix and suffix.
+        // Find the added entries cheaply: both lists are sorted, so they differ only between their
+        // common prefix and suffix.
         let prefix_len = old_list.iter().zip(&self.forwards).take_while(|(a, b)| a == b).count();
         let old_list = &old_list[prefix_len..];
         let new_list = &self.forwards[prefix_len..];
@@ -129,8 +135,8 @@ impl PortReservations {
         }
     }
 
-    /// Starts accepting clients on the new sockets. Install the DNAT rules first, or the proxy would take their clients and backends would
-    /// see the host's address instead of the client's.
+    /// Starts accepting clients on the new sockets. Install the DNAT rules first, or the proxy
+    /// would take their clients and backends would see the host's address instead of the client's.
     pub(super) fn start_accepting(&mut self) {
         for held in self.bound.values_mut().filter(|held| held.is_filtered) {
             held.is_filtered = false;
@@ -140,7 +146,8 @@ impl PortReservations {
         }
     }
 
-    /// Retries binding the ports that were in use, and rechecks the conflicts. Returns whether anything has changed.
+    /// Retries binding the ports that were in use, and rechecks the conflicts. Returns whether
+    /// anything has changed.
     pub(crate) fn retry_binds(&mut self, now: Instant) -> bool {
         let has_bound = self.bind_missing() | std::mem::take(&mut self.has_bound_after_takeover);
         let is_due = self.last_scan.is_none_or(|last_scan| now >= last_scan + SCAN_INTERVAL);
@@ -170,7 +177,8 @@ impl PortReservations {
         sockets.map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
     }
 
-    /// The long published port ranges whose clients nftables redirects to the proxy's socket at the first port.
+    /// The long published port ranges whose clients nftables redirects to the proxy's socket at the
+    /// first port.
     pub(crate) fn redirected_ranges(&self) -> Vec<Publication> {
         let is_bound = |publication: &&Publication| {
             self.bound.contains_key(&Reservation::of(publication, *publication.ports.start()))
@@ -207,8 +215,9 @@ impl PortReservations {
         self.unbound.len() < missing_count
     }
 
-    /// Records the local programs that listen on the `new` published ports, and forgets conflicts that have ended. A program that binds a
-    /// port after it was published is not exempted from DNAT. Returns whether the conflicts have changed.
+    /// Records the local programs that listen on the `new` published ports, and forgets conflicts
+    /// that have ended. A program that binds a port after it was published is not exempted from
+    /// DNAT. Returns whether the conflicts have changed.
     fn scan_conflicts(&mut self, new: &[Publication]) -> bool {
         self.last_scan = Some(Instant::now());
         let own_sockets = self.bound.values().map(|held| &*held.socket);
@@ -275,7 +284,8 @@ impl Reservation {
             if self.address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket =
             match socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None) {
-                // The kernel has no IPv6, so fall back from the dual-stack wildcard address to the IPv4 one.
+                // The kernel has no IPv6, so fall back from the dual-stack wildcard address to the
+                // IPv4 one.
                 Err(Errno::AFNOSUPPORT) if self.is_dual_stack && self.address.is_ipv6() => {
                     let address = (Ipv4Addr::UNSPECIFIED, self.address.port()).into();
                     return Self { address, ..self }.bind();
@@ -288,7 +298,8 @@ impl Reservation {
         // Use `IP_FREEBIND`, because the address may be assigned to the host only later.
         set_ip_freebind(&socket, true)?;
         sockopt::deafen(&socket)?;
-        // Set `SO_REUSEADDR` for TCP, so that old connections in TIME-WAIT do not make the bind fail.
+        // Set `SO_REUSEADDR` for TCP, so that old connections in TIME-WAIT do not make the bind
+        // fail.
         set_socket_reuseaddr(&socket, is_tcp)?;
         bind(&socket, &self.address)?;
         if is_tcp {

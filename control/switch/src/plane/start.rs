@@ -24,7 +24,8 @@ use super::virtual_ports::VirtualPorts;
 use super::workers::{Workers, connect_rings};
 use super::{Plane, PlaneError, PlaneHandoff, PortResources, monotonic};
 
-/// The MAC table gets 1/`FDB_DIVISOR` of the memory budget: with 512 MiB, that is room for 400,000 addresses.
+/// The MAC table gets 1/`FDB_DIVISOR` of the memory budget: with 512 MiB, that is room for 400,000
+/// addresses.
 const FDB_DIVISOR: usize = 32;
 
 /// The resources and options of the data plane.

@@ -47,7 +47,8 @@ pub(super) struct InheritedPort {
 }
 
 impl InheritedPort {
-    /// Why the old process did not use a faster XDP mode on the port's receiving device at position `device` (not an ifindex).
+    /// Why the old process did not use a faster XDP mode on the port's receiving device at position
+    /// `device` (not an ifindex).
     pub(super) fn fallback_reason(&self, device: usize) -> String {
         const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
         let reason = self.handoff.refusals.get(device).cloned().flatten();
@@ -84,7 +85,8 @@ impl InheritedPort {
 }
 
 impl InheritedState {
-    /// Takes the old process's port queues, and replaces this process's MAC and conntrack tables by the old ones if they are compatible.
+    /// Takes the old process's port queues, and replaces this process's MAC and conntrack tables by
+    /// the old ones if they are compatible.
     pub(super) fn new(
         handoff: PlaneHandoff,
         files: &mut FdList,

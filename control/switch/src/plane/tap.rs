@@ -1,9 +1,10 @@
 //! TAP devices: created in heddle's namespace, moved into the container's, named and addressed
 //! there, and adopted after a restart.
 //!
-//! A TAP is persistent and multi-queue. It is created under a temporary name and marked with an alias;
-//! its queues stay with heddle when it moves. The carrier goes up once all queues are served. After a
-//! crash the device remains, and the next start finds it by its alias and reopens its queues.
+//! A TAP is persistent and multi-queue. It is created under a temporary name and marked with an
+//! alias; its queues stay with heddle when it moves. The carrier goes up once all queues are
+//! served. After a crash the device remains, and the next start finds it by its alias and reopens
+//! its queues.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -95,8 +96,8 @@ fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, D
     })
 }
 
-/// Deletes the TAPs in the current namespace that have a temporary name and an alias starting with `prefix`. They are left over from a
-/// process that died before moving them into a container.
+/// Deletes the TAPs in the current namespace that have a temporary name and an alias starting with
+/// `prefix`. They are left over from a process that died before moving them into a container.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
         let has_prefix = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));

@@ -1,11 +1,12 @@
 //! Veth pairs: the far end is named and addressed in the container, and the near end is served by
 //! sockets in heddle's private namespace.
 //!
-//! In the private namespace nothing answers for the near end or filters it. The near end is named after
-//! a hash of its alias. The alias is set last, so a device without one is left over from an interrupted
-//! start. The far end goes up once it is served.
+//! In the private namespace nothing answers for the near end or filters it. The near end is named
+//! after a hash of its alias. The alias is set last, so a device without one is left over from an
+//! interrupted start. The far end goes up once it is served.
 //!
-//! A new pair has one queue, or one per worker for AF_XDP. An existing pair is adopted with any number.
+//! A new pair has one queue, or one per worker for AF_XDP. An existing pair is adopted with any
+//! number.
 
 use std::cell::RefMut;
 use std::hash::{BuildHasher, RandomState};
@@ -99,8 +100,9 @@ const LINK_KIND: &str = "veth";
 /// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
 const VLAN_TAG_BYTES: u16 = 4;
 
-/// The transmit offloads that stay enabled at the container's end, because a packet socket's virtio-net header can describe them. The
-/// container's kernel does all other work in software, such as SCTP checksums and tunnel segmentation.
+/// The transmit offloads that stay enabled at the container's end, because a packet socket's
+/// virtio-net header can describe them. The container's kernel does all other work in software,
+/// such as SCTP checksums and tunnel segmentation.
 const ALLOWED_FEATURES: [&str; 13] = [
     "tx-checksum-ip-generic",
     "tx-checksum-ipv4",
@@ -116,7 +118,8 @@ const ALLOWED_FEATURES: [&str; 13] = [
     "tx-vlan-hw-insert",
     "tx-vlan-stag-hw-insert",
 ];
-/// A transmit feature that the container's end keeps only if the kernel's packet sockets support it.
+/// A transmit feature that the container's end keeps only if the kernel's packet sockets support
+/// it.
 const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 
 /// Adopts or creates the veth between `netns`, which `container` is connected to, and heddle's
@@ -184,7 +187,8 @@ pub(super) fn open_pair(
     Ok(pair)
 }
 
-/// Finds heddle's end of a veth that a previous process created, whichever namespace the container's end is in.
+/// Finds heddle's end of a veth that a previous process created, whichever namespace the
+/// container's end is in.
 pub(super) fn find_heddle_end(
     resources: &PortResources,
     config: &DeviceConfig,
@@ -206,9 +210,10 @@ fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, Dev
     Ok(resources.netlink().map_err(IoBackendError::from)?)
 }
 
-/// Brings up the container's end of the veth and adds its routes. For a new pair, heddle's end is set down here and raised later. The end
-/// that comes up last can transmit at once, while the other must wait for the kernel's linkwatch. That other end should be the container's,
-/// because a container can observe only its own end.
+/// Brings up the container's end of the veth and adds its routes. For a new pair, heddle's end is
+/// set down here and raised later. The end that comes up last can transmit at once, while the other
+/// must wait for the kernel's linkwatch. That other end should be the container's, because a
+/// container can observe only its own end.
 fn set_up(
     container: &mut Netlink,
     private: &mut Netlink,
@@ -228,7 +233,8 @@ pub(super) fn disable_vlan_insertion(netns: &Netns, name: &str) -> Result<(), De
     Ok(netns.run(|| ethtool::switch(name, &ethtool::TAG_INSERTION, false))??)
 }
 
-/// Disables the transmit offloads of the container's end of the veth that are not [allowed](ALLOWED_FEATURES).
+/// Disables the transmit offloads of the container's end of the veth that are not
+/// [allowed](ALLOWED_FEATURES).
 pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let has_uso = uso::is_supported();
     let is_allowed = |name: &str| {
@@ -245,8 +251,9 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     Ok(netns.within(disable_unsupported)??)
 }
 
-/// BIG TCP is off by default, because its size limit belongs to the device: Linux has none per route or socket, and a tc
-/// program cannot split a packet. One stream, relative to 64 KiB packets, over a veth as the card:
+/// BIG TCP is off by default, because its size limit belongs to the device: Linux has none per
+/// route or socket, and a tc program cannot split a packet. One stream, relative to 64 KiB packets,
+/// over a veth as the card:
 ///
 /// | who splits a large packet | egress | parent | peer |
 /// |---|---|---|---|
@@ -261,14 +268,15 @@ fn enable_big_tcp(container: &mut Netlink, config: &DeviceConfig) {
     }
 }
 
-/// The MTU of heddle's end of a veth: the container's MTU plus one VLAN tag. Above a device's MTU, packet sockets allow
-/// for an 802.1Q tag but not for an 802.1ad tag (`packet_extra_vlan_len_allowed` in Linux's `net/packet/af_packet.c`).
+/// The MTU of heddle's end of a veth: the container's MTU plus one VLAN tag. Above a device's MTU,
+/// packet sockets allow for an 802.1Q tag but not for an 802.1ad tag
+/// (`packet_extra_vlan_len_allowed` in Linux's `net/packet/af_packet.c`).
 fn heddle_end_mtu(mtu: Mtu) -> u32 {
     u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
-/// The index for heddle's end of a new veth; 0 lets the kernel choose. The CNI plugin gives a device of the host the same index, so
-/// that of its veths is far above the host's own.
+/// The index for heddle's end of a new veth; 0 lets the kernel choose. The CNI plugin gives a
+/// device of the host the same index, so that of its veths is far above the host's own.
 fn heddle_end_index(private: &mut Netlink, config: &DeviceConfig) -> Result<u32, DeviceError> {
     const FIRST_INDEX: u32 = 1 << 28;
     if !config.port_name().starts_with(config::container::CNI_PREFIX) {
@@ -283,7 +291,8 @@ fn heddle_end_index(private: &mut Netlink, config: &DeviceConfig) -> Result<u32,
     }
 }
 
-/// The name of heddle's end of a veth: a hash of the alias, which is too long for an interface name.
+/// The name of heddle's end of a veth: a hash of the alias, which is too long for an interface
+/// name.
 fn heddle_end_name(config: &DeviceConfig) -> String {
     format!("hdl{:012x}", fnv1a(config.alias.bytes()) >> 16)
 }

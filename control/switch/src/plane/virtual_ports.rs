@@ -18,7 +18,8 @@ use super::{CountersByWorker, Plane, sum};
 
 pub(super) type VirtualPorts = BTreeMap<PortId, CountersByWorker>;
 
-/// Gives each virtual port an extra set of counters for its offloaded packets, and keeps the map `offloaded` in sync with the ports.
+/// Gives each virtual port an extra set of counters for its offloaded packets, and keeps the map
+/// `offloaded` in sync with the ports.
 pub(super) fn share_counters(
     ports: &mut VirtualPorts,
     offloaded: &mut BTreeMap<PortId, Arc<PortCounters>>,
@@ -60,7 +61,8 @@ impl Plane {
         self.host_stack.hear()
     }
 
-    /// A signal that is notified when an IGMP or MLD message is waiting for [`Plane::next_multicast_message`].
+    /// A signal that is notified when an IGMP or MLD message is waiting for
+    /// [`Plane::next_multicast_message`].
     pub fn multicast_signal(&self) -> Arc<Notify> {
         self.host_stack.news()
     }
@@ -70,7 +72,8 @@ impl Plane {
         self.host_stack.greeted()
     }
 
-    /// Notified when reachability probes from other hosts are waiting in [`Plane::take_reachability_probes`].
+    /// Notified when reachability probes from other hosts are waiting in
+    /// [`Plane::take_reachability_probes`].
     pub fn reachability_signal(&self) -> Arc<Notify> {
         self.host_stack.greetings()
     }

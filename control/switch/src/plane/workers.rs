@@ -28,7 +28,8 @@ use super::{CountersByWorker, PlaneError};
 /// Messages that may be queued from one worker to another.
 const HANDOFF_RING_CAPACITY: usize = BATCH;
 const MAX_DRAIN_ROUNDS: usize = 67;
-/// The limit on the threads that close the queues at the end, and the fewest descriptors that are worth one.
+/// The limit on the threads that close the queues at the end, and the fewest descriptors that are
+/// worth one.
 const MAX_CLOSING_THREADS: usize = 32;
 const MIN_CLOSES_PER_THREAD: usize = 4;
 
@@ -119,13 +120,15 @@ impl Workers {
         Ok(())
     }
 
-    /// Pauses all workers between two batches, and resumes them with the conntrack tables that `prepare` returns. Packets queue up meanwhile.
+    /// Pauses all workers between two batches, and resumes them with the conntrack tables that
+    /// `prepare` returns. Packets queue up meanwhile.
     pub(super) fn replace_conntrack(
         &self,
         prepare: impl FnOnce() -> [Arc<conntrack::Table>; 2],
     ) -> Result<(), WorkerError> {
         std::thread::scope(|scope| {
-            // This channel is a barrier. Nothing is sent on it: `recv` returns once all senders are dropped.
+            // This channel is a barrier. Nothing is sent on it: `recv` returns once all senders are
+            // dropped.
             let (running, all_stopped) = channel::<()>();
             let pause_worker = |worker| {
                 let (resume, resumed) = channel();
@@ -159,8 +162,8 @@ impl Workers {
 }
 
 impl Drop for Workers {
-    /// Stops the workers, and closes their queues on several threads. The last close of a packet socket waits for an RCU grace period, and
-    /// concurrent waits share one.
+    /// Stops the workers, and closes their queues on several threads. The last close of a packet
+    /// socket waits for an RCU grace period, and concurrent waits share one.
     fn drop(&mut self) {
         let duplicate_queues = |worker: &Handle<Switch>| {
             worker.ask(|worker| worker.engine().export_queues()).ok()?.ok()
@@ -213,7 +216,8 @@ pub(super) fn connect_rings(
             }
         }
     }
-    // The ring holds at most one batch: detaching a port relies on a worker draining it in a single pass.
+    // The ring holds at most one batch: detaching a port relies on a worker draining it in a single
+    // pass.
     let (from_host, consumer) = RingBuffer::new(BATCH);
     if let Some(first) = rings.first_mut() {
         first.from.push(consumer);

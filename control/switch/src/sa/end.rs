@@ -26,8 +26,8 @@ impl SaEnd {
         }
     }
 
-    /// Exports the SA's sequence state and stops encrypting with it, so that exactly one other process can continue with its key. No worker
-    /// may be using the SA.
+    /// Exports the SA's sequence state and stops encrypting with it, so that exactly one other
+    /// process can continue with its key. No worker may be using the SA.
     pub fn export_and_disable(&self) -> Vec<u64> {
         match self {
             Self::Inbound(end) => end.progress(),
@@ -48,7 +48,8 @@ impl SaEnd {
         match (self, progress) {
             (Self::Inbound(end), progress) => end.take_over(progress),
             (Self::Outbound(end), &[packets, bytes]) => end.take_over([packets, bytes]),
-            // The old process sent no sequence number, so the outbound SA stays disabled rather than risk repeating one.
+            // The old process sent no sequence number, so the outbound SA stays disabled rather
+            // than risk repeating one.
             (Self::Outbound(_), _) => {}
         }
     }

@@ -117,8 +117,9 @@ fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
     Some(if sa.spec.esn { inbound } else { inbound.short() })
 }
 
-/// The first IV for a key installed at `now` (time since the epoch): that time in nanoseconds. Workers encrypt less than one packet per
-/// nanosecond, so a key reused after a restart never repeats an IV, unless the clock was set back.
+/// The first IV for a key installed at `now` (time since the epoch): that time in nanoseconds.
+/// Workers encrypt less than one packet per nanosecond, so a key reused after a restart never
+/// repeats an IV, unless the clock was set back.
 #[expect(clippy::cast_possible_truncation, reason = "enough until the year 2554")]
 pub fn vector_at(now: Duration) -> u64 {
     now.as_nanos() as u64
@@ -128,7 +129,8 @@ fn outbound_sa(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
     let outbound = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
     let outbound = if sa.spec.esn { outbound } else { outbound.short() };
     let outbound = if sa.spec.tunnel { outbound.in_tunnel() } else { outbound };
-    // Other ESP implementations expect the IKE port, 4500, as both source and destination port (RFC 3948, 2.1).
+    // Other ESP implementations expect the IKE port, 4500, as both source and destination port (RFC
+    // 3948, 2.1).
     let ports = UdpEncap { source_port: UDP_PORT, destination_port: UDP_PORT };
     Some(if sa.in_udp { outbound.in_udp(ports) } else { outbound })
 }
@@ -149,7 +151,8 @@ pub fn wrap(state: Outbound, in_udp: bool) -> Outbound {
 mod tests {
     use super::*;
 
-    /// During a reload, workers use old and new tables at once. If an SA moved to another worker, two workers would share it.
+    /// During a reload, workers use old and new tables at once. If an SA moved to another worker,
+    /// two workers would share it.
     #[test]
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));

@@ -101,7 +101,8 @@ fn to_secret(sa: &Sa, last: u64) -> Secret<'_> {
     Secret { spi: *spi, cipher: *cipher, bytes: material.bytes(), extended: true, last }
 }
 
-/// Expands an SA's key material into an AEAD key. Never `None` in practice: the material has the length that its cipher needs.
+/// Expands an SA's key material into an AEAD key. Never `None` in practice: the material has the
+/// length that its cipher needs.
 fn aead_key(sa: &Sa) -> Option<Key> {
     Key::new(sa.cipher, sa.material.key(), sa.material.salt()).ok()
 }

@@ -33,7 +33,8 @@ pub enum Message {
     Reply {
         /// The replying host.
         from: IpAddr,
-        /// The packet's length in bytes, including its IP header, after reassembly of any fragments.
+        /// The packet's length in bytes, including its IP header, after reassembly of any
+        /// fragments.
         size: usize,
         /// See [`Probe::identifier`](super::Probe::identifier).
         identifier: u16,
@@ -155,7 +156,8 @@ fn error_message(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
     if too_big { Message::TooBig { mtu, quote } } else { Message::Unreachable { code, quote } }
 }
 
-/// Parses the IPv4 packet that an ICMP error quotes: its header and at least 8 more bytes (RFC 792).
+/// Parses the IPv4 packet that an ICMP error quotes: its header and at least 8 more bytes (RFC
+/// 792).
 fn parse_quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;
@@ -166,7 +168,8 @@ fn parse_quote_v4(bytes: &[u8]) -> Option<Quote> {
     Some(Quote { source, destination, length: ip.total_length.get().into(), quoted })
 }
 
-/// Parses the IPv6 packet that an ICMPv6 error quotes. Extension headers are not handled, since heddle sends none.
+/// Parses the IPv6 packet that an ICMPv6 error quotes. Extension headers are not handled, since
+/// heddle sends none.
 fn parse_quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
     let quoted = ip.is_version_6().then(|| parse_transport(ip.next_header, body))??;

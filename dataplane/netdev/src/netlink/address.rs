@@ -29,7 +29,8 @@ impl Netlink {
         Ok(self.dump_addresses()?.into_iter().filter_map(parse_address).collect())
     }
 
-    /// The addresses that an administrator or DHCP has assigned, each with its device index: all but link-local ones and those of SLAAC.
+    /// The addresses that an administrator or DHCP has assigned, each with its device index: all
+    /// but link-local ones and those of SLAAC.
     pub fn configured_addresses(&mut self) -> Result<Vec<(u32, IpAddr)>, Error> {
         let if_configured = |message: RouteNetlinkMessage| {
             let RouteNetlinkMessage::NewAddress(new) = &message else { return None };
@@ -52,8 +53,8 @@ impl Netlink {
         self.dump(context, &RouteNetlinkMessage::GetAddress(AddressMessage::default()))
     }
 
-    /// Adds an address to a device, unless it is already there. An IPv6 address is usable at once: duplicate address detection (RFC 4862,
-    /// 5.4) is off, since heddle allocates the addresses.
+    /// Adds an address to a device, unless it is already there. An IPv6 address is usable at once:
+    /// duplicate address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewAddress(address_message(index, address));
         self.add_if_missing("add an address to", index, request)
@@ -69,7 +70,8 @@ impl Netlink {
         self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
     }
 
-    /// Replaces a device's IPv6 link-local addresses, if it has any, by the one of its new MAC address. The kernel derives it only once.
+    /// Replaces a device's IPv6 link-local addresses, if it has any, by the one of its new MAC
+    /// address. The kernel derives it only once.
     pub fn renew_link_local(&mut self, index: u32, mac: wire::ids::MacAddr) -> Result<(), Error> {
         let mut old_addresses = self.addresses(index)?;
         old_addresses
@@ -189,8 +191,8 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
     message
 }
 
-/// Parses the device index and the local address. With IPv4 that is `IFA_LOCAL`, and `IFA_ADDRESS` is the peer of a point-to-point link;
-/// IPv6 gives only `IFA_ADDRESS` unless there is a peer.
+/// Parses the device index and the local address. With IPv4 that is `IFA_LOCAL`, and `IFA_ADDRESS`
+/// is the peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
 fn parse_address(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     let mut local_address = None;

@@ -1,7 +1,8 @@
-//! tc filters that pass IP packets for a Linux bridge's own MAC address from one of its ports directly to the bridge device.
+//! tc filters that pass IP packets for a Linux bridge's own MAC address from one of its ports
+//! directly to the bridge device.
 //!
-//! The host then routes them. `br_netfilter` would instead bridge a packet that DNAT has addressed to the same bridge, and drop it if its
-//! destination is behind the port that it came from.
+//! The host then routes them. `br_netfilter` would instead bridge a packet that DNAT has addressed
+//! to the same bridge, and drop it if its destination is behind the port that it came from.
 
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_route::RouteNetlinkMessage::{

@@ -1,4 +1,5 @@
-//! Finds, lists, adds and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
+//! Finds, lists, adds and deletes entries of the kernel's conntrack table
+//! (`linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use super::address::octets;
 use super::netfilter::{ANY_FAMILY, Attributes, Message, attribute, nested, nfproto, u32_attr};
 use super::{Context, Error, Netlink, ignore_errnos};
 
-/// Conntrack message types: the subsystem (`NFNL_SUBSYS_CTNETLINK`) in the upper byte, and the operation in the lower.
+/// Conntrack message types: the subsystem (`NFNL_SUBSYS_CTNETLINK`) in the upper byte, and the
+/// operation in the lower.
 const CT_NEW: u16 = 1 << 8;
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
@@ -28,7 +30,8 @@ const CTA_FILTER: u16 = 25;
 const FILTER_SOURCE: u32 = 1;
 const FILTER_PROTOCOL: u32 = 1 << 3;
 const FILTER_DESTINATION_PORT: u32 = 1 << 5;
-/// The conntrack status bits of an established connection: `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
+/// The conntrack status bits of an established connection: `IPS_SEEN_REPLY`, `IPS_ASSURED` and
+/// `IPS_CONFIRMED`.
 const STATUS_ESTABLISHED: u32 = 0b1110;
 
 /// A netlink connection to the kernel's conntrack table, in the namespace where it was opened.
@@ -48,9 +51,11 @@ pub struct Entry {
     pub status: u32,
 }
 
-/// The entries that the kernel includes in a dump. It visits all others too, but that is much faster than sending them.
+/// The entries that the kernel includes in a dump. It visits all others too, but that is much
+/// faster than sending them.
 ///
-/// There is no selection by IPv6 address, because many kernels invert that comparison (`ctnetlink_filter_match_tuple`).
+/// There is no selection by IPv6 address, because many kernels invert that comparison
+/// (`ctnetlink_filter_match_tuple`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Selection {
@@ -79,7 +84,8 @@ impl Selection {
                 (CTA_TUPLE_ORIG, FILTER_PROTOCOL | FILTER_DESTINATION_PORT, nested(2, &values))
             }
         };
-        // A direction's flags have the same attribute type as its tuple, and are in host byte order.
+        // A direction's flags have the same attribute type as its tuple, and are in host byte
+        // order.
         let filter = nested(CTA_FILTER, &[attribute(direction, &fields.to_ne_bytes())]);
         Message::new(CT_GET, nfproto(true), [nested(direction, &[values]), filter].concat())
     }
@@ -170,7 +176,8 @@ impl Conntrack {
     }
 }
 
-/// Builds the request that deletes a dumped entry. It includes the entry's ID, so a newer connection with the same tuple is not deleted.
+/// Builds the request that deletes a dumped entry. It includes the entry's ID, so a newer
+/// connection with the same tuple is not deleted.
 fn delete_request(entry: &Message) -> Message {
     let attributes = Attributes(&entry.attributes);
     let tuple = nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);
@@ -178,7 +185,8 @@ fn delete_request(entry: &Message) -> Message {
     Message::new(CT_DELETE, entry.family(), [tuple, copy(CTA_ID), copy(CTA_ZONE)].concat())
 }
 
-/// Encodes a conntrack tuple (protocol, source and destination) as a nested attribute of type `kind`.
+/// Encodes a conntrack tuple (protocol, source and destination) as a nested attribute of type
+/// `kind`.
 fn encode_tuple(kind: u16, protocol: u8, endpoints: [SocketAddr; 2]) -> Vec<u8> {
     let address_attr = |index: u16| {
         let ip = endpoints[usize::from(index)].ip();
@@ -190,15 +198,15 @@ fn encode_tuple(kind: u16, protocol: u8, endpoints: [SocketAddr; 2]) -> Vec<u8> 
     nested(kind, &[nested(1, &[address_attr(0), address_attr(1)]), transport])
 }
 
-/// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum IPv6 address) and 3
-/// (ports). The maximums are omitted, so each range has a single value.
+/// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum
+/// IPv6 address) and 3 (ports). The maximums are omitted, so each range has a single value.
 fn encode_snat(to: SocketAddr) -> Vec<u8> {
     let address = attribute(if to.is_ipv4() { 1 } else { 4 }, &octets(to.ip()));
     nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
 }
 
-/// Encodes `CTA_PROTOINFO_TCP`, whose nested attribute types are 1 (state), and 4 and 5 (flags and mask of each
-/// direction). Window checks are disabled, because the window scales are unknown.
+/// Encodes `CTA_PROTOINFO_TCP`, whose nested attribute types are 1 (state), and 4 and 5 (flags and
+/// mask of each direction). Window checks are disabled, because the window scales are unknown.
 fn tcp_protoinfo() -> Vec<u8> {
     const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
     const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
@@ -218,8 +226,8 @@ fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
     })
 }
 
-/// Parses a conntrack tuple's source and destination. The attribute types in `CTA_TUPLE_IP` are 1 and 2 for IPv4, and 3
-/// and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
+/// Parses a conntrack tuple's source and destination. The attribute types in `CTA_TUPLE_IP` are 1
+/// and 2 for IPv4, and 3 and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
 fn parse_tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let ip = tuple.nested(1);
     let transport = tuple.nested(2);

@@ -34,8 +34,9 @@ pub struct RouteOptions {
 }
 
 impl Netlink {
-    /// Adds a route that [`Netlink::remove_default_route`] does not remove. If the destination has one with this metric, it takes the
-    /// next free metric: with equal ones, IPv6 would send packets by a device that does not have their source address.
+    /// Adds a route that [`Netlink::remove_default_route`] does not remove. If the destination has
+    /// one with this metric, it takes the next free metric: with equal ones, IPv6 would send
+    /// packets by a device that does not have their source address.
     pub fn add_container_route(
         &mut self,
         destination: Prefix,

@@ -1,5 +1,6 @@
-//! Decodes netlink datagrams. Other programs choose the names, aliases and options of their devices, routes and rules, so an attribute
-//! that `netlink-packet-route` rejects must not hide its object, or fail a whole dump.
+//! Decodes netlink datagrams. Other programs choose the names, aliases and options of their
+//! devices, routes and rules, so an attribute that `netlink-packet-route` rejects must not hide its
+//! object, or fail a whole dump.
 
 use netlink_packet_core::{
     DecodeError, NetlinkDeserializable, NetlinkMessage, NetlinkSerializable,
@@ -50,7 +51,8 @@ impl Message for RouteNetlinkMessage {
     }
 }
 
-/// Decodes the netlink messages in a datagram. Each starts with its length and is aligned to four bytes (`NLMSG_ALIGN`).
+/// Decodes the netlink messages in a datagram. Each starts with its length and is aligned to four
+/// bytes (`NLMSG_ALIGN`).
 pub(super) fn decode_messages<M: Message>(mut rest: &[u8]) -> impl Iterator<Item = Decoded<M>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;

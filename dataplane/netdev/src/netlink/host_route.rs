@@ -43,7 +43,8 @@ impl MainRouteMonitor {
         result.map(|()| Self(netlink)).map_err(|errno| Error::Open(errno.into()))
     }
 
-    /// The routes that were added since the last call, as in [`Netlink::main_routes`]; `None` if events were lost.
+    /// The routes that were added since the last call, as in [`Netlink::main_routes`]; `None` if
+    /// events were lost.
     pub fn take(&mut self) -> Option<Vec<(HostRoute, Option<IpAddr>)>> {
         let mut routes = Vec::new();
         let is_complete = self.0.read_events(|datagram| {
@@ -81,7 +82,8 @@ impl Netlink {
         self.filtered_routes(RouteFilter::table(LOCAL_TABLE))
     }
 
-    /// The routes with the protocol and the tables that [`Netlink::add_subnet_routes`] and [`Netlink::add_marked_route`] use.
+    /// The routes with the protocol and the tables that [`Netlink::add_subnet_routes`] and
+    /// [`Netlink::add_marked_route`] use.
     pub fn static_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
         let mut routes = Vec::new();
         for table in [MAIN_TABLE, DEFAULT_TABLE, MARK_TABLE] {
@@ -127,8 +129,9 @@ impl Netlink {
         self.modify_device("add a route through", index, NewRoute(route), NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Adds two on-link routes for an IPv4 subnet: one with global scope in the main table, and one with link scope in
-    /// the table `default`. The kernel needs the link-scope route to resolve the next hops of other routes.
+    /// Adds two on-link routes for an IPv4 subnet: one with global scope in the main table, and one
+    /// with link scope in the table `default`. The kernel needs the link-scope route to resolve the
+    /// next hops of other routes.
     pub fn add_subnet_routes(
         &mut self,
         subnet: Prefix,

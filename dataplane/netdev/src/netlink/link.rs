@@ -31,8 +31,8 @@ pub struct Link {
     pub up: bool,
     /// Whether it has carrier (`IFF_LOWER_UP`).
     pub carrier: bool,
-    /// Whether the device is operationally up (`IFF_RUNNING`, RFC 2863). The kernel sets this some time after the carrier comes up, and
-    /// drops all packets until then.
+    /// Whether the device is operationally up (`IFF_RUNNING`, RFC 2863). The kernel sets this some
+    /// time after the carrier comes up, and drops all packets until then.
     pub running: bool,
     /// The alias: up to 255 bytes of text that survive a move to another namespace.
     pub alias: Option<String>,
@@ -44,9 +44,11 @@ pub struct Link {
     pub rx_queues: u32,
     /// The index of the bridge or bond that it is a port of.
     pub master: Option<u32>,
-    /// Whether the device's frames have an Ethernet header; false for `lo`, TUN and WireGuard devices.
+    /// Whether the device's frames have an Ethernet header; false for `lo`, TUN and WireGuard
+    /// devices.
     pub is_ethernet: bool,
-    /// The index of the lower device (`IFLA_LINK`), such as a VLAN's parent, if that is in the same namespace.
+    /// The index of the lower device (`IFLA_LINK`), such as a VLAN's parent, if that is in the same
+    /// namespace.
     pub lower: Option<u32>,
     /// Its VLAN, if it is an IEEE 802.1Q device.
     pub vlan: Option<Vid>,
@@ -65,7 +67,8 @@ impl Netlink {
         self.find_link(index, None)
     }
 
-    /// The index of the device with this name, if there is one. Unlike a netlink query, `SIOCGIFINDEX` does not wait for the RTNL lock.
+    /// The index of the device with this name, if there is one. Unlike a netlink query,
+    /// `SIOCGIFINDEX` does not wait for the RTNL lock.
     pub fn index_of(&self, name: &str) -> Option<u32> {
         rustix::net::netdevice::name_to_index(&self.socket, name).ok()
     }
@@ -103,7 +106,8 @@ impl Netlink {
         self.set_flag("set down", index, LinkFlags::Up, false)
     }
 
-    /// Sets or clears `IFF_PROMISC`. This does not affect the promiscuity that packet sockets and bridges request.
+    /// Sets or clears `IFF_PROMISC`. This does not affect the promiscuity that packet sockets and
+    /// bridges request.
     pub fn set_promiscuous(&mut self, index: u32, is_on: bool) -> Result<(), Error> {
         self.set_flag("set the promiscuous mode of", index, LinkFlags::Promisc, is_on)
     }

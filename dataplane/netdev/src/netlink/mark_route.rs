@@ -1,5 +1,5 @@
-//! Policy routing by packet mark: IPv4 subnets that only marked packets are routed to, so that the main table keeps its own routes to
-//! those addresses.
+//! Policy routing by packet mark: IPv4 subnets that only marked packets are routed to, so that the
+//! main table keeps its own routes to those addresses.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::AddressFamily;
@@ -14,15 +14,17 @@ use super::route_dump::RouteFilter;
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, ignore_errnos};
 
-/// The table of the marked routes. It is no device's source routing table, because no device has the index 0.
+/// The table of the marked routes. It is no device's source routing table, because no device has
+/// the index 0.
 pub(super) const MARK_TABLE: u32 = TABLE_ID_BASE;
 const RT_TABLE_DEFAULT: u32 = 253;
 const CONTEXT: Context<'static> =
     Context { operation: "change the policy rules of", device: "this host" };
 
 impl Netlink {
-    /// Routes marked packets for an IPv4 subnet to a device. The route is in the table `default` too, because the kernel needs some
-    /// route before a local packet can be marked, and for loose reverse-path filtering.
+    /// Routes marked packets for an IPv4 subnet to a device. The route is in the table `default`
+    /// too, because the kernel needs some route before a local packet can be marked, and for loose
+    /// reverse-path filtering.
     pub fn add_marked_route(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
         route_messages(subnet, index).into_iter().try_for_each(|route| {
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
@@ -44,8 +46,9 @@ impl Netlink {
         Ok(routes.filter_map(|(route, _)| Some((route.prefix, route.device?))).collect())
     }
 
-    /// Adds, moves or removes the rule that selects the marked routes for packets with the bits `mark`. It exists while there are such
-    /// routes, and precedes other programs' rules, which may select a default route, as those of a VPN do.
+    /// Adds, moves or removes the rule that selects the marked routes for packets with the bits
+    /// `mark`. It exists while there are such routes, and precedes other programs' rules, which may
+    /// select a default route, as those of a VPN do.
     pub fn update_mark_rule(&mut self, mark: u32) -> Result<(), Error> {
         let has_routes = !self.marked_routes()?.is_empty();
         let mut request = RuleMessage::default();

@@ -1,6 +1,7 @@
 //! A blocking rtnetlink client: [`link`], [`qdisc`], [`address`], source routing, [`route`] lookup,
 //! [`neighbor`], [`xdp`] programs, driver features ([`netdev`]), [`vxlan`] devices,
-//! [`nftables`] and [`conntrack`]. Link events come from [`monitor`], routing events from [`paths`].
+//! [`nftables`] and [`conntrack`]. Link events come from [`monitor`], routing events from
+//! [`paths`].
 //!
 //! It is blocking because each use is short and runs on a thread that has entered a namespace;
 //! an asynchronous client would need a runtime per namespace. Every wait is bounded.
@@ -114,7 +115,8 @@ impl Error {
     }
 }
 
-/// Converts a failure with one of `errnos` into success, for errors that mean there was nothing to do.
+/// Converts a failure with one of `errnos` into success, for errors that mean there was nothing to
+/// do.
 fn ignore_errnos(errnos: &[Errno], result: Result<(), Error>) -> Result<(), Error> {
     result.or_else(|error| {
         if errnos.iter().any(|errno| error.has_errno(*errno)) { Ok(()) } else { Err(error) }
@@ -168,7 +170,8 @@ impl Netlink {
         self.request(context, message, NLM_F_ACK | flags, &mut drop).map(drop)
     }
 
-    /// Sends a request that modifies a device, and waits for its acknowledgement. An error includes the device's name.
+    /// Sends a request that modifies a device, and waits for its acknowledgement. An error includes
+    /// the device's name.
     fn modify_device<M: Message>(
         &mut self,
         operation: &'static str,
@@ -186,7 +189,8 @@ impl Netlink {
         result
     }
 
-    /// Sends a request that adds something to a device, such as an address. It succeeds if that already exists.
+    /// Sends a request that adds something to a device, such as an address. It succeeds if that
+    /// already exists.
     fn add_if_missing(
         &mut self,
         operation: &'static str,
@@ -197,7 +201,8 @@ impl Netlink {
         ignore_errnos(&[Errno::EXIST], result)
     }
 
-    /// Sends a request that deletes something from a device, such as an address or a route. The errnos in `absent` count as success.
+    /// Sends a request that deletes something from a device, such as an address or a route. The
+    /// errnos in `absent` count as success.
     fn remove_if_present(
         &mut self,
         operation: &'static str,
@@ -230,7 +235,8 @@ impl Netlink {
         Err(context.decode_error("the dump was repeatedly interrupted by changes"))
     }
 
-    /// Sends a single request message, and passes the objects of the response to `visit`: see [`Netlink::send_and_receive`].
+    /// Sends a single request message, and passes the objects of the response to `visit`: see
+    /// [`Netlink::send_and_receive`].
     fn request<M: Message>(
         &mut self,
         context: Context<'_>,
@@ -280,7 +286,8 @@ impl Netlink {
             };
             for message in decode_messages(response) {
                 let message = message.map_err(|error| context.decode_error(&error.to_string()))?;
-                // Skip messages with other sequence numbers: they are late responses to requests that timed out.
+                // Skip messages with other sequence numbers: they are late responses to requests
+                // that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
                     if context.handle_response(message.payload, visit)? {

@@ -16,7 +16,8 @@ pub use crate::released::netlink::monitor::*;
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
 const LINK_GROUPS: u32 = 1 | 0x10 | 0x100;
 
-/// The maximum number of datagrams read per call, so that the call returns even if events arrive faster than they are read.
+/// The maximum number of datagrams read per call, so that the call returns even if events arrive
+/// faster than they are read.
 const MAX_DATAGRAMS: usize = 4096;
 
 /// A subscription to the link events of the namespace in which it was opened.
@@ -81,14 +82,16 @@ impl Monitor {
 }
 
 impl Netlink {
-    /// Opens an rtnetlink socket that is subscribed to the multicast groups in the bit mask `groups`.
+    /// Opens an rtnetlink socket that is subscribed to the multicast groups in the bit mask
+    /// `groups`.
     pub(super) fn subscribe(groups: u32) -> Result<Self, Error> {
         let netlink = Self::open()?;
         let result = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
         result.map(|()| netlink).map_err(|errno| Error::Open(errno.into()))
     }
 
-    /// Passes the datagrams that have arrived to `read`, without waiting. Returns false if events were lost.
+    /// Passes the datagrams that have arrived to `read`, without waiting. Returns false if events
+    /// were lost.
     pub(super) fn read_events(&mut self, mut read: impl FnMut(&[u8])) -> bool {
         let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
         for _ in 0..MAX_DATAGRAMS {
@@ -96,7 +99,8 @@ impl Netlink {
                 Ok((_, length)) if length <= self.buffer.len() => read(&self.buffer[..length]),
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
-                // Events were lost, usually to a buffer overflow (ENOBUFS). The next call reads the remaining ones.
+                // Events were lost, usually to a buffer overflow (ENOBUFS). The next call reads the
+                // remaining ones.
                 _ => return false,
             }
         }

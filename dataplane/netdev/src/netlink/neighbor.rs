@@ -17,11 +17,12 @@ use super::{Context, Error, Netlink, ignore_errnos};
 #[doc(hidden)]
 pub use crate::released::netlink::neighbor::*;
 
-/// The `NDA_PROTOCOL` value that marks heddle's neighbour entries, so that those left by a killed process can be found. `rtnetlink.h` does
-/// not assign this number.
+/// The `NDA_PROTOCOL` value that marks heddle's neighbour entries, so that those left by a killed
+/// process can be found. `rtnetlink.h` does not assign this number.
 const HEDDLE_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
-/// The maximum number of attempts to update a neighbour entry, which may appear or expire between the lookup and the update.
+/// The maximum number of attempts to update a neighbour entry, which may appear or expire between
+/// the lookup and the update.
 const MAX_ATTEMPTS: u32 = 3;
 
 /// An entry of the neighbour table.
@@ -40,7 +41,8 @@ pub enum Resolution {
     Pending,
     /// Resolution has timed out.
     Silent,
-    /// The neighbour is resolved to this MAC address. The entry may be stale or being probed, but the kernel still uses it.
+    /// The neighbour is resolved to this MAC address. The entry may be stale or being probed, but
+    /// the kernel still uses it.
     At(MacAddr),
 }
 
@@ -49,9 +51,11 @@ pub enum Resolution {
 pub enum Maintainer {
     /// No one refreshes the entry: it expires when the kernel sends no traffic to the neighbour.
     Nobody,
-    /// The kernel refreshes the entry, because heddle requested that with [`Netlink::keep_neighbor`].
+    /// The kernel refreshes the entry, because heddle requested that with
+    /// [`Netlink::keep_neighbor`].
     Ours,
-    /// Another program owns the entry: it is permanent, learned by a routing daemon, or kernel-managed at that program's request.
+    /// Another program owns the entry: it is permanent, learned by a routing daemon, or
+    /// kernel-managed at that program's request.
     Other,
 }
 
@@ -112,7 +116,8 @@ impl Netlink {
         Ok(entries.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
     }
 
-    /// The neighbours whose entries the kernel keeps resolved (`NTF_EXT_MANAGED`) at the request of this or an earlier heddle process.
+    /// The neighbours whose entries the kernel keeps resolved (`NTF_EXT_MANAGED`) at the request of
+    /// this or an earlier heddle process.
     pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
         let entries = self.known_neighbors(index)?.into_iter();
         let managed = entries.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
@@ -177,7 +182,8 @@ fn neighbor_message(index: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Builds an `NTF_USE` request, which changes a neighbour entry's protocol and flags and leaves its NUD state to the kernel.
+/// Builds an `NTF_USE` request, which changes a neighbour entry's protocol and flags and leaves its
+/// NUD state to the kernel.
 fn ntf_use_request(
     index: u32,
     address: IpAddr,
@@ -261,14 +267,15 @@ mod tests {
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
             assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
-            // Retry, because an ICMP error to this host's own, newly added address may create another unresolved entry.
+            // Retry, because an ICMP error to this host's own, newly added address may create
+            // another unresolved entry.
             let mut flush_counts = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
             assert!(flush_counts.any(|count| count == 0));
         });
     }
 
-    /// Creates two namespaces joined by a veth pair: `192.0.2.1` on `a0`, with neighbour timers shortened to a fraction of a second, and
-    /// its peer `192.0.2.2`.
+    /// Creates two namespaces joined by a veth pair: `192.0.2.1` on `a0`, with neighbour timers
+    /// shortened to a fraction of a second, and its peer `192.0.2.2`.
     fn linked_hosts() -> (TempNetns, TempNetns, u32) {
         let (near, index) = host_with_veth();
         let peer_netns = TempNetns::create();
@@ -313,8 +320,9 @@ mod tests {
             assert_eq!(entry.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [PEER_IP]);
             wait_until_resolved(nl, index);
-            // The kernel probes every 5 s, whatever the device's `interval_probe_time_ms`. Each probe creates an entry at the peer, which
-            // polling cannot miss, unlike the short `Reachable` state.
+            // The kernel probes every 5 s, whatever the device's `interval_probe_time_ms`. Each
+            // probe creates an entry at the peer, which polling cannot miss, unlike the short
+            // `Reachable` state.
             for _ in 0..3 {
                 wait_until("the peer is probed", || {
                     peer.neighbor(peer_index, near_ip).unwrap().is_some()

@@ -8,7 +8,8 @@ use super::{Context, Error, Netlink};
 
 const RTM_GETNEXTHOP: u16 = 106;
 
-/// A netlink message for a next hop or a next-hop group. Its header is `struct nhmsg`: family, scope, protocol, a reserved byte, flags.
+/// A netlink message for a next hop or a next-hop group. Its header is `struct nhmsg`: family,
+/// scope, protocol, a reserved byte, flags.
 type NextHopMessage = RawMessage<8>;
 
 const NHA_ID: u16 = 1;
@@ -113,7 +114,8 @@ mod tests {
             let is_decoded = response.is_ok();
             prop_assert!(!is_decoded || length >= 24);
             if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {
-                // A message that is too short for a device attribute (`NHA_OIF`) must not yield a next hop.
+                // A message that is too short for a device attribute (`NHA_OIF`) must not yield a
+                // next hop.
                 prop_assert!(parse_hop(&object, 1).is_none() || length >= 30);
             }
         }

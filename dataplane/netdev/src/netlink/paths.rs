@@ -18,7 +18,8 @@ pub use crate::released::netlink::paths::*;
 /// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
 const RTNL_GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 
-/// The socket's receive buffer size, including the kernel's overhead: enough for a few thousand events.
+/// The socket's receive buffer size, including the kernel's overhead: enough for a few thousand
+/// events.
 const RECV_BUFFER_BYTES: usize = 4 << 20;
 
 /// A subscription to the routing events of the namespace in which it was opened.
@@ -80,8 +81,8 @@ impl AsFd for Monitor {
 }
 
 impl Changes {
-    /// Records the changes in a netlink datagram. A message that cannot be decoded, such as `RTM_NEWNEXTHOP` or
-    /// `RTM_DELNEXTHOP`, marks every route as possibly changed.
+    /// Records the changes in a netlink datagram. A message that cannot be decoded, such as
+    /// `RTM_NEWNEXTHOP` or `RTM_DELNEXTHOP`, marks every route as possibly changed.
     fn record_events(&mut self, datagram: &[u8]) {
         for message in decode_messages(datagram) {
             match message {

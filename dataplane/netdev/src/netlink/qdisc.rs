@@ -17,7 +17,8 @@ pub const NO_QUEUE: &str = "noqueue";
 /// The name of the FIFO qdisc, whose limit is the device's queue length.
 pub const FIFO: &str = "pfifo";
 
-/// A tc filter priority that runs after `tc`'s default priority, so that the user's filters see every packet first.
+/// A tc filter priority that runs after `tc`'s default priority, so that the user's filters see
+/// every packet first.
 const LAST_PRIORITY: u32 = 0xc100;
 
 const FIRST_INGRESS: FilterList = FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
@@ -26,7 +27,8 @@ const LAST_EGRESS: FilterList = FilterList { hook: TcHandle::MIN_EGRESS, priorit
 pub(super) const BRIDGE_BYPASS: FilterList =
     FilterList { priority: LAST_PRIORITY + 1, ..FIRST_INGRESS };
 
-/// Identifies a list of a device's tc filters: the `clsact` hook (ingress or egress) and the priority.
+/// Identifies a list of a device's tc filters: the `clsact` hook (ingress or egress) and the
+/// priority.
 #[derive(Clone, Copy)]
 pub(super) struct FilterList {
     hook: u16,
@@ -134,7 +136,8 @@ impl Netlink {
         for list in lists {
             let filter = list.message(index, handle, vec![TcAttribute::Kind("bpf".to_owned())]);
             let result = self.modify(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
-            // `EINVAL` means that the hook has no filter, or has a filter of another kind at this priority.
+            // `EINVAL` means that the hook has no filter, or has a filter of another kind at this
+            // priority.
             ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
         }
         for list in [LAST_INGRESS, LAST_EGRESS] {
@@ -144,7 +147,8 @@ impl Netlink {
                 return Ok(());
             }
         }
-        // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an `ingress` qdisc instead.
+        // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an
+        // `ingress` qdisc instead.
         let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact_message(index));
         ignore_errnos(&[Errno::INVAL], self.modify(context, qdisc, 0))
     }

@@ -7,7 +7,8 @@ use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, Net
 /// The mask that removes the flag bits from a netlink attribute's type (`NLA_TYPE_MASK`).
 const TYPE_MASK: u16 = 0x3fff;
 
-/// A netlink message: its type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].
+/// A netlink message: its type, the `N` bytes of its protocol's header, and its encoded
+/// [`Attributes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RawMessage<const N: usize> {
     pub kind: u16,
@@ -39,7 +40,8 @@ impl<const N: usize> NetlinkDeserializable for RawMessage<N> {
     }
 }
 
-/// Encoded attributes, for reading. Iteration yields each type and value, and ends at a malformed one.
+/// Encoded attributes, for reading. Iteration yields each type and value, and ends at a malformed
+/// one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Attributes<'a>(pub &'a [u8]);
 
@@ -93,12 +95,14 @@ impl<'a> Iterator for Attributes<'a> {
     }
 }
 
-/// Encodes a netlink attribute, padded to a multiple of four bytes. The value must be shorter than 64 KiB.
+/// Encodes a netlink attribute, padded to a multiple of four bytes. The value must be shorter than
+/// 64 KiB.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     attribute_of_parts(kind, &[value])
 }
 
-/// Like [`attribute`], for the concatenation of `parts`. It allocates once, since an nftables table has thousands of attributes.
+/// Like [`attribute`], for the concatenation of `parts`. It allocates once, since an nftables table
+/// has thousands of attributes.
 pub(super) fn attribute_of_parts(kind: u16, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let length = 4 + parts.iter().map(|part| part.as_ref().len()).sum::<usize>();
     let mut bytes = Vec::with_capacity(length.next_multiple_of(4));

@@ -98,7 +98,8 @@ const DEFAULT_RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
 pub struct Entry {
     /// The destination prefix.
     pub prefix: Prefix,
-    /// The routing table's position in the lookup order, and the route's metric. For the same prefix, the lower pair wins.
+    /// The routing table's position in the lookup order, and the route's metric. For the same
+    /// prefix, the lower pair wins.
     pub rank: (usize, u32),
     /// The route, or why it is unusable.
     pub route: Result<Route, NoRoute>,
@@ -124,7 +125,8 @@ impl Netlink {
         Ok(Some(entries))
     }
 
-    /// The destination prefixes of all routes, except those in the per-device tables that [`Netlink::set_source_routes`] creates.
+    /// The destination prefixes of all routes, except those in the per-device tables that
+    /// [`Netlink::set_source_routes`] creates.
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
         let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_ID_BASE);
         let routes = self.dump_routes(RouteFilter::default())?.into_iter();
@@ -182,7 +184,8 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     is_unicast && table != MARK_TABLE && !DEFAULT_RULES.contains(&(priority, table))
 }
 
-/// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.
+/// The position of a route's table in the lookup order, and the route's metric; `None` if no
+/// default policy rule uses that table.
 fn route_rank(route: &RouteMessage) -> Option<(usize, u32)> {
     let mut table = u32::from(route.header.table);
     let mut metric = 0;
@@ -256,7 +259,8 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
     Ok(route)
 }
 
-/// Parses a next hop from route attributes; `None` if there is no egress device in the attributes or in `device`.
+/// Parses a next hop from route attributes; `None` if there is no egress device in the attributes
+/// or in `device`.
 fn parse_hop(
     device: Option<u32>,
     weight_minus_one: u8,
@@ -347,7 +351,8 @@ mod tests {
             assert_eq!(sorted_hops(lookup(&namespace, to, None)), via(gateways, Usable), "{to}");
         }
         assert_eq!(lookup(&namespace, "198.51.100.1", None).unwrap().mtu, Some(1400));
-        // Without carrier, all next hops are down. The kernel marks them asynchronously, IPv4 before IPv6.
+        // Without carrier, all next hops are down. The kernel marks them asynchronously, IPv4
+        // before IPv6.
         namespace.ip("link set b0 down");
         wait_until("the link is down", || {
             sorted_hops(lookup(&namespace, "192.0.2.7", None))[0].2 == Down

@@ -1,4 +1,5 @@
-//! Route dumps that the kernel filters, so that other programs' large tables are neither sent nor decoded.
+//! Route dumps that the kernel filters, so that other programs' large tables are neither sent nor
+//! decoded.
 
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};

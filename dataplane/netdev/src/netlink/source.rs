@@ -18,7 +18,8 @@ use super::{Context, Error, Netlink, ignore_errnos};
 
 /// Each device gets its own routing table, whose ID is this base plus the device's index.
 pub(super) const TABLE_ID_BASE: u32 = 0x6865_0000;
-/// The priority of heddle's policy rules, ahead of the main table's 32766 (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
+/// The priority of heddle's policy rules, ahead of the main table's 32766
+/// (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
 const RULE_PRIORITY: u32 = 32_000;
 
 impl Netlink {
@@ -39,8 +40,9 @@ impl Netlink {
         result
     }
 
-    /// Makes the device's source routes override the main table's routes to some subnets. Each entry is a source address and a subnet's
-    /// address and prefix length. It replaces the device's earlier entries.
+    /// Makes the device's source routes override the main table's routes to some subnets. Each
+    /// entry is a source address and a subnet's address and prefix length. It replaces the device's
+    /// earlier entries.
     pub fn set_source_route_overrides(
         &mut self,
         index: u32,
@@ -77,9 +79,10 @@ impl Netlink {
 
     /// Copies the local table's IPv4 routes into the main table, and returns the copies.
     ///
-    /// The kernel keeps the two tables merged until a namespace gets its first policy rule. It then splits them before it enables rule
-    /// lookup (`fib4_rule_configure`), so for a moment local addresses are reachable only through these copies. Splitting the tables in
-    /// advance would slow every route lookup in containers that never get a rule.
+    /// The kernel keeps the two tables merged until a namespace gets its first policy rule. It then
+    /// splits them before it enables rule lookup (`fib4_rule_configure`), so for a moment local
+    /// addresses are reachable only through these copies. Splitting the tables in advance would
+    /// slow every route lookup in containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
         let mut copied_routes = Vec::new();
         for mut copy in self.dump_routes_of(AddressFamily::Inet, RouteFilter::table(LOCAL_TABLE))? {
@@ -91,7 +94,8 @@ impl Netlink {
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
             let request = NewRoute(copy.clone());
             let flags = NLM_F_CREATE | NLM_F_EXCL;
-            // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
+            // Adding the copy can fail harmlessly: its device may be down, or the main table may
+            // already have the route.
             if self.modify_device("copy a route for", index, request, flags).is_ok() {
                 copied_routes.push(copy);
             }
@@ -99,7 +103,8 @@ impl Netlink {
         Ok(copied_routes)
     }
 
-    /// Removes the policy rules that [`Netlink::set_source_routes`] added for a device. Deleting the device would not remove them.
+    /// Removes the policy rules that [`Netlink::set_source_routes`] added for a device. Deleting
+    /// the device would not remove them.
     pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
         // `EOPNOTSUPP` means that the kernel lacks policy routing, so there are no rules to remove.
         ignore_errnos(&[Errno::OPNOTSUPP], self.remove_rules(index, |_| true))
@@ -156,7 +161,8 @@ fn destination_of(rule: &RuleMessage) -> Option<(IpAddr, u8)> {
     })
 }
 
-/// A rule that looks up packets from `source` to a subnet in `table`, ahead of the [`source_rules`].
+/// A rule that looks up packets from `source` to a subnet in `table`, ahead of the
+/// [`source_rules`].
 fn override_rule(source: IpAddr, (address, length): (IpAddr, u8), table: u32) -> RuleMessage {
     let mut rule = rule_message(source, table, RULE_PRIORITY - 1);
     rule.header.dst_len = length;
@@ -164,7 +170,8 @@ fn override_rule(source: IpAddr, (address, length): (IpAddr, u8), table: u32) ->
     rule
 }
 
-/// Builds the two policy rules for a source address: look up the main table, ignoring its default route, and then `table`.
+/// Builds the two policy rules for a source address: look up the main table, ignoring its default
+/// route, and then `table`.
 fn source_rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
     let mut main_rule = rule_message(source, RouteHeader::RT_TABLE_MAIN.into(), RULE_PRIORITY);
     main_rule.attributes.push(RuleAttribute::SuppressPrefixLen(0));

@@ -42,9 +42,9 @@ impl Netlink {
         self.create_link("add VXLAN device", name, InfoKind::Vxlan, data, vec![])
     }
 
-    /// Creates a collect-metadata VXLAN device in `netns`, which serves all VNIs and peers. Its UDP socket opens in this netlink
-    /// connection's namespace when the device comes up. Its GRO size limit leaves room for the outer headers within the maximum IP packet
-    /// length.
+    /// Creates a collect-metadata VXLAN device in `netns`, which serves all VNIs and peers. Its UDP
+    /// socket opens in this netlink connection's namespace when the device comes up. Its GRO size
+    /// limit leaves room for the outer headers within the maximum IP packet length.
     pub fn add_external_vxlan(
         &mut self,
         name: &str,
@@ -53,7 +53,8 @@ impl Netlink {
     ) -> Result<(), Error> {
         let vxlan_attrs = vec![
             InfoVxlan::CollectMetadata(true),
-            // The source port range is small, because each source port needs one entry per peer in the host's conntrack table.
+            // The source port range is small, because each source port needs one entry per peer in
+            // the host's conntrack table.
             InfoVxlan::PortRange((49_152, 49_152 + 64)),
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),

@@ -10,7 +10,8 @@ use super::device::program_info;
 use super::pins::LINK_PIN;
 use super::{Cause, Error, Mode, Program};
 
-/// What attaching an XDP program did with the program that an earlier heddle process left on the device.
+/// What attaching an XDP program did with the program that an earlier heddle process left on the
+/// device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Adoption {
     /// The device had no program.
@@ -58,7 +59,8 @@ impl Program {
                 self.attach_new(mode)?
             }
         };
-        // Close the program's descriptor, since the attachment keeps it alive. Then remove the pinned maps that it does not use.
+        // Close the program's descriptor, since the attachment keeps it alive. Then remove the
+        // pinned maps that it does not use.
         self.loaded_program = None;
         self.pins.unpin_maps_except(&self.map_names)?;
         Ok(attached)
@@ -73,8 +75,8 @@ impl Program {
         self.pins.remove()
     }
 
-    /// Removes the pins of a device whose namespace was deleted. If the kernel has moved the device to another namespace, this also
-    /// detaches the program.
+    /// Removes the pins of a device whose namespace was deleted. If the kernel has moved the device
+    /// to another namespace, this also detaches the program.
     pub fn abandon(mut self) -> Result<(), Error> {
         self.pins.remove()
     }
@@ -96,7 +98,8 @@ impl Program {
         open_link().map_err(self.device.wrap_error("open the XDP link"))
     }
 
-    /// Replaces the running program, unless it has the same instructions and maps as the loaded one.
+    /// Replaces the running program, unless it has the same instructions and maps as the loaded
+    /// one.
     fn adopt_link(&mut self, running: u32, link: FdLink) -> Result<Adoption, Cause> {
         let program = self.loaded_xdp()?;
         let running = program_info(running);
@@ -136,7 +139,8 @@ impl Program {
         };
         let program = self.loaded_xdp()?;
         let id = program.attach_to_if_index(index, mode)?;
-        // Pinning fails on kernels without BPF links for XDP. The link is then dropped, which detaches the program.
+        // Pinning fails on kernels without BPF links for XDP. The link is then dropped, which
+        // detaches the program.
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The network device of an XDP program: queries the attached program, and builds errors that name the device.
+//! The network device of an XDP program: queries the attached program, and builds errors that name
+//! the device.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use crate::netns::Netns;
 
 /// How long the kernel may take to release a detached program.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check whether the kernel has released a detached program. Spinning would delay the kernel's work.
+/// How often to check whether the kernel has released a detached program. Spinning would delay the
+/// kernel's work.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// A network device, with the name that it had at lookup time.
@@ -43,7 +45,8 @@ impl Device {
         }
     }
 
-    /// Waits until a program is detached. The kernel does that asynchronously, after the last pin and descriptor are gone.
+    /// Waits until a program is detached. The kernel does that asynchronously, after the last pin
+    /// and descriptor are gone.
     pub(super) fn wait_until_detached(&self, program: u32) -> Result<(), Error> {
         let deadline = Instant::now() + DETACH_TIMEOUT;
         loop {

@@ -54,17 +54,22 @@ static RULE_PROGRAM: EmbeddedProgram =
 /// A program's frame counters since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Frames redirected to an AF_XDP socket. Overflows of the socket are counted in its own statistics.
+    /// Frames redirected to an AF_XDP socket. Overflows of the socket are counted in its own
+    /// statistics.
     pub taken: u64,
     /// Frames passed to the kernel's network stack.
     pub passed: u64,
-    /// Frames that matched a rule, but were dropped because their receive queue has no AF_XDP socket.
+    /// Frames that matched a rule, but were dropped because their receive queue has no AF_XDP
+    /// socket.
     pub unserved: u64,
-    /// Frames passed to the kernel because a header is truncated or inconsistent; included in `passed`.
+    /// Frames passed to the kernel because a header is truncated or inconsistent; included in
+    /// `passed`.
     pub malformed: u64,
-    /// First fragments of heddle's tunnel packets. They are passed to the kernel like the later fragments, and included in `passed`.
+    /// First fragments of heddle's tunnel packets. They are passed to the kernel like the later
+    /// fragments, and included in `passed`.
     pub fragments: u64,
-    /// VXLAN packets on heddle's UDP port with an unknown VNI, which may belong to a kernel VXLAN device; included in `passed`.
+    /// VXLAN packets on heddle's UDP port with an unknown VNI, which may belong to a kernel VXLAN
+    /// device; included in `passed`.
     pub unknown_vni: u64,
 }
 
@@ -101,7 +106,8 @@ impl Program {
         Self::load_object(RULE_PROGRAM, pins, index)
     }
 
-    /// Checks that the kernel can load the rule-matching XDP program. Nothing is pinned or attached.
+    /// Checks that the kernel can load the rule-matching XDP program. Nothing is pinned or
+    /// attached.
     pub fn check_support() -> Result<(), Cause> {
         let (bytes, name) = RULE_PROGRAM;
         Object::open(bytes, None)?.load(name, &[])?;
@@ -114,7 +120,8 @@ impl Program {
         let refused = device.wrap_error("load the XDP program");
         let try_load = || -> Result<_, Cause> {
             let mut object = Object::open(bytes, Some(&pins.path))?;
-            // Pin the program, because `aya` can take over a program that it has not loaded itself only from a bpffs pin.
+            // Pin the program, because `aya` can take over a program that it has not loaded itself
+            // only from a bpffs pin.
             pins.unpin(name)?;
             bpf::pin(object.load(name, &[])?.as_fd(), &pins.pin_path(name))?;
             let loaded_program = Xdp::from_pin(pins.pin_path(name), XdpAttachType::Interface)?;
@@ -135,7 +142,8 @@ impl Program {
         try_load().map_err(refused)
     }
 
-    /// Whether an earlier heddle process's XDP program is still attached. It has no sockets, so it drops the frames that it matches.
+    /// Whether an earlier heddle process's XDP program is still attached. It has no sockets, so it
+    /// drops the frames that it matches.
     pub fn has_earlier(&self) -> bool {
         self.pins.pin_path(pins::LINK_PIN).exists()
     }
@@ -170,13 +178,15 @@ impl Program {
             .map_err(|source| Error::Rules { device: self.device.name.clone(), source })
     }
 
-    /// Adds a rule. The first rule change also removes any rules that an earlier heddle process left.
+    /// Adds a rule. The first rule change also removes any rules that an earlier heddle process
+    /// left.
     pub fn add_rule(&mut self, rule: Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().chain([rule]).collect::<Vec<_>>();
         self.set_rules(rules)
     }
 
-    /// Removes a rule, if present. The first rule change also removes any rules that an earlier heddle process left.
+    /// Removes a rule, if present. The first rule change also removes any rules that an earlier
+    /// heddle process left.
     pub fn remove_rule(&mut self, rule: &Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().filter(|other| other != rule).collect::<Vec<_>>();
         self.set_rules(rules)

@@ -19,11 +19,12 @@ use super::device::Device;
 /// The conventional mount point of the BPF file system.
 pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 
-/// The mount point of the tmpfs for tables that outlive the process. Unlike a BPF map, a file there takes memory
-/// only for the pages that are used.
+/// The mount point of the tmpfs for tables that outlive the process. Unlike a BPF map, a file there
+/// takes memory only for the pages that are used.
 pub const TABLES: &str = "/run/heddle-tables";
 
-/// The bpffs directory for persistent tables. They are kept there as pinned BPF arrays when a tmpfs mount would not outlive the process.
+/// The bpffs directory for persistent tables. They are kept there as pinned BPF arrays when a tmpfs
+/// mount would not outlive the process.
 pub const BPFFS_TABLES_DIR: &str = "/sys/fs/bpf/heddle-tables";
 
 /// The name of the bpffs subdirectory that holds the pins of all heddle instances.
@@ -55,8 +56,8 @@ impl Pins {
         Self::create(mount_point.join(OURS).join(owner))
     }
 
-    /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or [`BPFFS_TABLES_DIR`].
-    /// Mounts its file system if there is none.
+    /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or
+    /// [`BPFFS_TABLES_DIR`]. Mounts its file system if there is none.
     ///
     /// # Errors
     /// [`Error::Pins`] without `CAP_SYS_ADMIN`.
@@ -74,14 +75,15 @@ impl Pins {
         Ok(Self { root_dir })
     }
 
-    /// The directory for new persistent tables: [`TABLES`] if its tmpfs is mounted, or if a new mount would last until reboot. In a
-    /// container or under `ip netns exec`, a new mount would vanish with the mount namespace, so the BPF file system is used, which can be
-    /// the host's.
+    /// The directory for new persistent tables: [`TABLES`] if its tmpfs is mounted, or if a new
+    /// mount would last until reboot. In a container or under `ip netns exec`, a new mount would
+    /// vanish with the mount namespace, so the BPF file system is used, which can be the host's.
     pub fn tables_dir() -> &'static str {
         if is_on_host() || is_mount_point(TABLES.as_ref()) { TABLES } else { BPFFS_TABLES_DIR }
     }
 
-    /// Whether BPF pins outlive the process. They do not if heddle has mounted their file system in a private mount namespace.
+    /// Whether BPF pins outlive the process. They do not if heddle has mounted their file system in
+    /// a private mount namespace.
     pub fn are_persistent() -> bool {
         let own_mount = format!("{OURS} {MOUNT_POINT} bpf ");
         let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
@@ -94,8 +96,9 @@ impl Pins {
         &self.root_dir
     }
 
-    /// Creates a directory for BPF pins that belong to no device, and takes a shared lock on it, which both processes of
-    /// a hot restart can hold. [`Pins::sweep`] skips the directory while the returned file is open.
+    /// Creates a directory for BPF pins that belong to no device, and takes a shared lock on it,
+    /// which both processes of a hot restart can hold. [`Pins::sweep`] skips the directory while
+    /// the returned file is open.
     pub fn share(&self, name: &str) -> io::Result<fs::File> {
         fs::create_dir_all(self.root_dir.join(name))?;
         let directory = fs::File::open(self.root_dir.join(name))?;
@@ -103,8 +106,9 @@ impl Pins {
         Ok(directory)
     }
 
-    /// Removes all pin directories that no process has locked, which detaches their XDP programs, and returns their
-    /// names. They belong to devices that were deleted or are no longer configured.
+    /// Removes all pin directories that no process has locked, which detaches their XDP programs,
+    /// and returns their names. They belong to devices that were deleted or are no longer
+    /// configured.
     pub fn sweep(&self) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.root_dir).map_err(os_error("list", &self.root_dir))? {
@@ -137,8 +141,9 @@ impl Pins {
     }
 }
 
-/// A lock on the pins that an earlier heddle process left for a device, held until a [`Program`](super::Program) can adopt them. While it
-/// is held, [`Pins::sweep`] skips the pins and the old program drops heddle's frames. Dropping the lock leaves the program attached.
+/// A lock on the pins that an earlier heddle process left for a device, held until a
+/// [`Program`](super::Program) can adopt them. While it is held, [`Pins::sweep`] skips the pins and
+/// the old program drops heddle's frames. Dropping the lock leaves the program attached.
 #[derive(Debug)]
 pub struct InheritedPins(LockedDir);
 
@@ -222,7 +227,8 @@ impl LockedDir {
     }
 }
 
-/// Removes the directory if it has no pinned BPF link, since the next process could not use its maps.
+/// Removes the directory if it has no pinned BPF link, since the next process could not use its
+/// maps.
 impl Drop for LockedDir {
     fn drop(&mut self) {
         if !self.is_removed && !self.pin_path(LINK_PIN).exists() {
@@ -245,7 +251,8 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
 fn is_on_host() -> bool {
     /// The inode number of the initial PID namespace (`PROC_PID_INIT_INO`, `linux/proc_ns.h`).
     const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
-    // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
+    // Mount IDs are unique across namespaces, so a process's first mount identifies its mount
+    // namespace.
     let first_mount = |pid| {
         let mounts = fs::read(format!("/proc/{pid}/mountinfo")).ok()?;
         let mounts = String::from_utf8_lossy(&mounts);
@@ -256,10 +263,12 @@ fn is_on_host() -> bool {
         && first_mount("1") == first_mount("self")
 }
 
-/// Mounts a dedicated tmpfs, because `/run` has a size limit, and touching a mapped file on a full tmpfs raises `SIGBUS`.
+/// Mounts a dedicated tmpfs, because `/run` has a size limit, and touching a mapped file on a full
+/// tmpfs raises `SIGBUS`.
 fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
     create_directory(mount_point)?;
-    // Lock the mount point, so that two processes that start together do not mount one tmpfs over another.
+    // Lock the mount point, so that two processes that start together do not mount one tmpfs over
+    // another.
     let lock = fs::File::open(mount_point)?;
     flock(&lock, FlockOperation::LockExclusive)?;
     if is_mount_point(mount_point) {

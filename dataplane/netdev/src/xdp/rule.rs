@@ -21,7 +21,8 @@ pub const MAX_MACS: usize = 4096;
 pub const MAX_ADDRESSES: usize = 256;
 /// The maximum number of VXLAN tunnels.
 pub const MAX_TUNNELS: usize = 4096;
-/// The maximum number of port bitmaps. Each covers a block of 2,048 ports for one address and protocol.
+/// The maximum number of port bitmaps. Each covers a block of 2,048 ports for one address and
+/// protocol.
 pub const MAX_BLOCKS: usize = 1024;
 
 /// Selects frames for heddle. A frame is redirected if any rule matches.
@@ -50,15 +51,17 @@ pub enum Rule {
         /// The VNI.
         vni: Vni,
     },
-    /// ESP (RFC 4303), directly on IP or in UDP to port 4500 (RFC 3948). There can be only one ESP rule per address.
+    /// ESP (RFC 4303), directly on IP or in UDP to port 4500 (RFC 3948). There can be only one ESP
+    /// rule per address.
     Esp {
         /// The destination address.
         address: IpAddr,
         /// The local SPIs.
         spis: SpiPrefix,
     },
-    /// Restricts all other rules to frames with this IEEE 802.1Q tag, and strips the tag from redirected frames. It is used on the lower
-    /// device of a VLAN device. A program can have only one VLAN rule.
+    /// Restricts all other rules to frames with this IEEE 802.1Q tag, and strips the tag from
+    /// redirected frames. It is used on the lower device of a VLAN device. A program can have only
+    /// one VLAN rule.
     Vlan(Vid),
 }
 
@@ -99,7 +102,8 @@ pub struct SpiPrefix {
 }
 
 impl SpiPrefix {
-    /// The SPIs whose upper `length` bits equal those of `value`; `None` if `length` is not 1 to 32, or `value` has lower bits set.
+    /// The SPIs whose upper `length` bits equal those of `value`; `None` if `length` is not 1 to
+    /// 32, or `value` has lower bits set.
     pub const fn new(spi: u32, prefix_len: u8) -> Option<Self> {
         if prefix_len == 0 || prefix_len > 32 {
             return None;

@@ -58,7 +58,8 @@ impl RoundKeys {
         _mm_aesenclast_si128(block, *last_key)
     }
 
-    /// The keys of the rounds that only AES-256 has, and that of the last round. With fixed counts, the compiler unrolls all rounds.
+    /// The keys of the rounds that only AES-256 has, and that of the last round. With fixed counts,
+    /// the compiler unrolls all rounds.
     #[inline(always)]
     pub(super) fn keys_after_ninth(&self) -> (Option<&[__m128i; 4]>, &__m128i) {
         if self.rounds == 10 {

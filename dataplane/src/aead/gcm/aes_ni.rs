@@ -43,7 +43,8 @@ impl KeySchedule {
         let (groups, blocks): (&mut [Group], _) = blocks.as_chunks_mut();
         let block_count = blocks.len() + usize::from(!tail.is_empty());
         let first_power = HashKeyPowers::H1_INDEX - block_count;
-        // The AAD hash still needs one multiplication by the hash key. Without groups, that is part of the last sum.
+        // The AAD hash still needs one multiplication by the hash key. Without groups, that is part
+        // of the last sum.
         let mut hash_power = first_power - 1;
         if !groups.is_empty() {
             hash = ghash::multiply(hash, self.ghash.first());
@@ -76,7 +77,8 @@ impl KeySchedule {
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), BYTE_SWAP), tag_mask))
     }
 
-    /// Encrypts or decrypts whole groups, and hashes them. Encryption leaves the last group unhashed.
+    /// Encrypts or decrypts whole groups, and hashes them. Encryption leaves the last group
+    /// unhashed.
     #[inline]
     #[target_feature(enable = "aes,pclmulqdq,avx")]
     fn crypt_groups<const SEAL: bool>(
@@ -87,7 +89,8 @@ impl KeySchedule {
     ) {
         for index in 0..groups.len() {
             prefetch_lines::<2>(groups.as_ptr().wrapping_add(index + 2).cast());
-            // `black_box` keeps the compiler from copying the round keys and hash key powers to the stack for each packet.
+            // `black_box` keeps the compiler from copying the round keys and hash key powers to the
+            // stack for each packet.
             let schedule = black_box(self);
             let group_to_hash = if SEAL { index.checked_sub(1) } else { Some(index) };
             let key_stream = match group_to_hash {
@@ -107,7 +110,8 @@ impl KeySchedule {
         }
     }
 
-    /// Adds one block of a group to the GHASH sum. The first block is added last, because it depends on the previous group's `hash`.
+    /// Adds one block of a group to the GHASH sum. The first block is added last, because it
+    /// depends on the previous group's `hash`.
     #[inline]
     #[target_feature(enable = "aes,pclmulqdq,avx")]
     fn hash_block(&self, sum: &mut BlockSum, hash: __m128i, ciphertext: &Group, step: usize) {
@@ -137,8 +141,9 @@ impl KeySchedule {
         stream
     }
 
-    /// Encrypts the first `N` counter blocks of the next group, and calls `interleaved` after each of the first eight rounds.
-    /// `counter` holds 8n and the group starts at 8n + 2, so each block differs from 8n or 8n + 8 by an XOR.
+    /// Encrypts the first `N` counter blocks of the next group, and calls `interleaved` after each
+    /// of the first eight rounds. `counter` holds 8n and the group starts at 8n + 2, so each block
+    /// differs from 8n or 8n + 8 by an XOR.
     #[inline]
     #[target_feature(enable = "aes,pclmulqdq,avx")]
     fn encrypt_counters<const N: usize>(

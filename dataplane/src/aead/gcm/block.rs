@@ -34,7 +34,8 @@ pub(super) fn xor_block<const SEAL: bool>(block: &mut [u8; BLOCK_LEN], key: __m1
     if SEAL { output } else { input }
 }
 
-/// Like [`xor_block`] for the text's last, partial block. `last_bytes` is from [`last_block`]. The result is zero-padded.
+/// Like [`xor_block`] for the text's last, partial block. `last_bytes` is from [`last_block`]. The
+/// result is zero-padded.
 #[inline]
 #[target_feature(enable = "avx")]
 pub(super) fn xor_partial_block<const SEAL: bool>(
@@ -70,7 +71,8 @@ fn prefix_mask(length: usize) -> __m128i {
     straddling_block(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
 }
 
-/// Loads 16 bytes that straddle two blocks: the last `length` bytes of the first, followed by the start of the second.
+/// Loads 16 bytes that straddle two blocks: the last `length` bytes of the first, followed by the
+/// start of the second.
 #[inline(always)]
 fn straddling_block(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
     let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();

@@ -16,8 +16,9 @@ use zeroize::Zeroize;
 
 use super::block::{BLOCK_LEN, ZERO, compiler_barrier, load_left_aligned, make_block};
 
-/// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash and the length block.
-/// Enough powers for one reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
+/// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash
+/// and the length block. Enough powers for one reduction per packet would save 5 % of a long
+/// packet's time, but take 2.5 KiB more per key.
 pub(super) struct HashKeyPowers {
     /// The powers of the hash key H, from the highest down to H^1.
     powers: [__m128i; Self::H1_INDEX + 1],
@@ -78,7 +79,8 @@ impl Sum {
         self.low = _mm256_xor_si256(self.low, low);
         self.middle = _mm256_xor_si256(self.middle, middle);
         self.high = _mm256_xor_si256(self.high, high);
-        // The barriers keep the compiler from deferring the additions and spilling the products to the stack.
+        // The barriers keep the compiler from deferring the additions and spilling the products to
+        // the stack.
         for sum in [&mut self.low, &mut self.middle, &mut self.high] {
             super::vaes::compiler_barrier(sum);
         }
@@ -136,7 +138,8 @@ pub(super) fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
         if index > 0 {
             hash = multiply(hash, hash_key);
         }
-        // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
+        // Loads the AAD in words of the size in which the caller stored it, so that store
+        // forwarding works: see `Key::nonce`.
         let aad_block = match bytes.split_first_chunk() {
             Some((high, low)) => make_block(load_left_aligned(low), u64::from_be_bytes(*high)),
             None => make_block(0, load_left_aligned(bytes)),

@@ -1,4 +1,5 @@
-//! heddle's own AES-GCM for x86-64. A general-purpose library spends more on its interface than on a short packet.
+//! heddle's own AES-GCM for x86-64. A general-purpose library spends more on its interface than on
+//! a short packet.
 //!
 //! The code is constant-time: no branch and no address depends on a secret, only on lengths.
 #![allow(unsafe_code)]

@@ -1,11 +1,13 @@
 //! AES-GCM for processors with VAES and VPCLMULQDQ: two blocks per instruction.
 //!
-//! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four AES rounds), so it has
-//! to run continuously: each group of sixteen blocks is hashed while key stream is generated (when encrypting, that of
-//! the next group). Short packets have no next group; there out-of-order execution overlaps consecutive packets.
+//! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four
+//! AES rounds), so it has to run continuously: each group of sixteen blocks is hashed while key
+//! stream is generated (when encrypting, that of the next group). Short packets have no next group;
+//! there out-of-order execution overlaps consecutive packets.
 //!
-//! There is no AVX-512 version, because not every test machine could run it. For 1,452 bytes on Zen 4, 512-bit vectors take 1.03 of this
-//! code's time on an otherwise idle core, and 0.72 when the host is busy. AVX-512's registers with 256-bit vectors take 0.90 to 0.96, and AWS-LC 1.3 to 1.8.
+//! There is no AVX-512 version, because not every test machine could run it. For 1,452 bytes on Zen
+//! 4, 512-bit vectors take 1.03 of this code's time on an otherwise idle core, and 0.72 when the
+//! host is busy. AVX-512's registers with 256-bit vectors take 0.90 to 0.96, and AWS-LC 1.3 to 1.8.
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -54,15 +56,18 @@ impl KeySchedule {
         let (groups, pairs): (&mut [BlockGroup], _) = pairs.as_chunks_mut();
         let block_count = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
         let mut power_index = HashKeyPowers::H1_INDEX - block_count;
-        // The AAD hash still needs one multiplication by the hash key, which is merged with the first one for the ciphertext.
+        // The AAD hash still needs one multiplication by the hash key, which is merged with the
+        // first one for the ciphertext.
         let mut hash_power_index = power_index - 1;
         if !groups.is_empty() {
             (hash, hash_power_index) = (ghash::multiply(hash, self.ghash.first()), power_index);
         }
         for index in 0..groups.len() {
-            // Prefetch explicitly, since a packet is too short for the hardware prefetcher to start.
+            // Prefetch explicitly, since a packet is too short for the hardware prefetcher to
+            // start.
             prefetch_lines::<4>(groups.as_ptr().wrapping_add(index + 1).cast());
-            // `black_box` keeps the compiler from copying the round keys and hash key powers to the stack for each packet.
+            // `black_box` keeps the compiler from copying the round keys and hash key powers to the
+            // stack for each packet.
             let schedule = black_box(self);
             let group_to_hash = if SEAL { index.checked_sub(1) } else { Some(index) };
             let keystream = match group_to_hash {
@@ -115,8 +120,8 @@ impl KeySchedule {
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), BYTE_SWAP), tag_mask))
     }
 
-    /// Adds one block pair of a 16-block group to the GHASH sum. The first pair is added last, because it depends on the
-    /// previous group's `hash`.
+    /// Adds one block pair of a 16-block group to the GHASH sum. The first pair is added last,
+    /// because it depends on the previous group's `hash`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &BlockGroup, step: usize) {
@@ -129,8 +134,8 @@ impl KeySchedule {
         sum.add(blocks, &self.ghash, [power_index, power_index + 1]);
     }
 
-    /// Generates at least `count` block pairs of AES-CTR key stream. Calls `interleaved` after each of the first eight
-    /// AES rounds, so that GHASH can overlap with them.
+    /// Generates at least `count` block pairs of AES-CTR key stream. Calls `interleaved` after each
+    /// of the first eight AES rounds, so that GHASH can overlap with them.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn key_stream(
@@ -149,8 +154,9 @@ impl KeySchedule {
         stream
     }
 
-    /// Encrypts the first `N` pairs of counter blocks of the next 16-block group. `counter` holds 16n and 16n + 1, and
-    /// the group starts at 16n + 2, so all but its last pair are derived from `counter` by an XOR.
+    /// Encrypts the first `N` pairs of counter blocks of the next 16-block group. `counter` holds
+    /// 16n and 16n + 1, and the group starts at 16n + 2, so all but its last pair are derived from
+    /// `counter` by an XOR.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn encrypt_pairs<const N: usize>(
@@ -217,7 +223,8 @@ fn xor_key_stream<const SEAL: bool>(pair: &mut BlockPair, key: __m256i) -> __m25
     if SEAL { output } else { input }
 }
 
-/// Like [`xor_key_stream`] for a tail of less than two blocks; `last_bytes` holds the text's last 16 bytes. The result is zero-padded.
+/// Like [`xor_key_stream`] for a tail of less than two blocks; `last_bytes` holds the text's last
+/// 16 bytes. The result is zero-padded.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn xor_key_stream_tail<const SEAL: bool>(
@@ -239,7 +246,8 @@ fn xor_key_stream_tail<const SEAL: bool>(
 const ZERO_PAIR: __m256i = transmute!([ZERO; 2]);
 const BYTE_SWAP_PAIR: __m256i = transmute!([BYTE_SWAP; 2]);
 const COUNTER_BYTE_SWAP_PAIR: __m256i = transmute!([COUNTER_BYTE_SWAP; 2]);
-/// Added to two copies of the initial counter block, whose counter is 1, to give the counters 0 and 1.
+/// Added to two copies of the initial counter block, whose counter is 1, to give the counters 0
+/// and 1.
 const INITIAL_COUNTER_DELTA: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
 const GROUP_INCREMENT: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
 /// The counter offsets 2, 4, … 14 of a group's block pairs, in the last byte of both blocks.

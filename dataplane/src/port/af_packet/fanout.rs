@@ -11,7 +11,8 @@ use super::socket::Socket;
 use super::system::{packet_option, set_packet_option};
 use crate::port::steering::{self, Layer};
 
-/// The fanout type in which an eBPF program selects the socket. `PACKET_FANOUT` takes a 16-bit ID and a 16-bit type (`linux/if_packet.h`).
+/// The fanout type in which an eBPF program selects the socket. `PACKET_FANOUT` takes a 16-bit ID
+/// and a 16-bit type (`linux/if_packet.h`).
 const FANOUT_TYPE: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
 
 const TYPE_SHIFT: u32 = 16;

@@ -4,8 +4,8 @@ use libc::sock_filter;
 
 use super::socket::Frames;
 
-/// Builds a socket filter that accepts `frames` and rejects all outgoing frames. Sockets also set `PACKET_IGNORE_OUTGOING`, but fanout
-/// groups on older kernels ignore that option.
+/// Builds a socket filter that accepts `frames` and rejects all outgoing frames. Sockets also set
+/// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that option.
 pub(super) const fn frame_filter(frames: Frames) -> [sock_filter; 7] {
     let rejects_unicast = matches!(frames, Frames::Groups) as u8;
     let rejected_type = match frames {

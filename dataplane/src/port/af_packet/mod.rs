@@ -1,4 +1,5 @@
-//! Packet sockets: the port back-end for a veth, or for another device that heddle must not reconfigure (`AF_PACKET`, packet(7)).
+//! Packet sockets: the port back-end for a veth, or for another device that heddle must not
+//! reconfigure (`AF_PACKET`, packet(7)).
 //!
 //! Every frame has a virtio-net header, so GSO packets stay unsegmented and checksums partial, as
 //! on a [TAP](super::tap). A VLAN tag that the kernel stripped is reinserted, so frames equal those
@@ -29,12 +30,14 @@ use receive::{ReadCounts, ReceiveBuffers};
 use socket::{Frames, Socket};
 pub use transmitter::Transmitter;
 
-/// The minimum number of received frames between two reads of the kernel's drop counter. A socket drops only when its buffer is full, which
-/// normally takes more frames than this. With a smaller buffer, drops are just counted a little later.
+/// The minimum number of received frames between two reads of the kernel's drop counter. A socket
+/// drops only when its buffer is full, which normally takes more frames than this. With a smaller
+/// buffer, drops are just counted a little later.
 const DROP_POLL_FRAMES: usize = 64;
 
-/// One worker's packet socket on a device. RPS and GRO stay off on the veths, because both lowered TCP throughput. RPS was worse: it adds
-/// an inter-processor interrupt per batch, and it caused retransmissions.
+/// One worker's packet socket on a device. RPS and GRO stay off on the veths, because both lowered
+/// TCP throughput. RPS was worse: it adds an inter-processor interrupt per batch, and it caused
+/// retransmissions.
 #[derive(Debug)]
 pub struct Queue {
     port: PortId,
@@ -52,7 +55,8 @@ enum LinkState {
     Up,
     /// The device went down or was deleted; earlier frames may still be queued.
     Draining,
-    /// The device is down and the socket is empty. The next received frame shows that it is up again.
+    /// The device is down and the socket is empty. The next received frame shows that it is up
+    /// again.
     Down,
 }
 
@@ -102,13 +106,15 @@ impl Queue {
                 counters.count_rx_drops(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
-            // The socket reports ENETDOWN once, ahead of frames that are still queued, so those must still be read.
+            // The socket reports ENETDOWN once, ahead of frames that are still queued, so those
+            // must still be read.
             Errno::NETDOWN => {
                 self.link_state = LinkState::Draining;
                 ReceiveStatus::More
             }
             _ if self.link_state == LinkState::Up => ReceiveStatus::Empty,
-            // When a device is deleted, the socket only reports that it went down, so check whether it still exists.
+            // When a device is deleted, the socket only reports that it went down, so check whether
+            // it still exists.
             _ => {
                 self.link_state = LinkState::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }

@@ -1,7 +1,8 @@
 //! Receives frames from a packet socket, several per system call.
 //!
-//! A system call costs half as much as all other work on a small frame. The number of frames requested adapts to recent results: one if the
-//! socket is mostly empty, so that no buffers are allocated needlessly, and only as many GSO packets as fit the L2 cache.
+//! A system call costs half as much as all other work on a small frame. The number of frames
+//! requested adapts to recent results: one if the socket is mostly empty, so that no buffers are
+//! allocated needlessly, and only as many GSO packets as fit the L2 cache.
 
 use std::array;
 use std::cell::RefCell;
@@ -22,7 +23,8 @@ use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 use crate::wire::big_tcp::{self, BigPacket, Part};
 
 thread_local! {
-    /// A buffer with room for one BIG TCP packet per recvmmsg(2) message. Its pages become resident only if such packets arrive.
+    /// A buffer with room for one BIG TCP packet per recvmmsg(2) message. Its pages become resident
+    /// only if such packets arrive.
     static BIG_TCP_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_MESSAGES * big_tcp::MAX_LEN]);
 }
 
@@ -176,7 +178,8 @@ fn reinsert_vlan_tag(
     }
 }
 
-/// How many frames the next recvmmsg(2) should request: twice as many if the last call filled all buffers, otherwise fewer.
+/// How many frames the next recvmmsg(2) should request: twice as many if the last call filled all
+/// buffers, otherwise fewer.
 fn next_request_count(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
     let request_count = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
     let mean_len = bytes / frames.max(1);

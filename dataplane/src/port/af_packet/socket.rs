@@ -20,16 +20,19 @@ pub enum Frames {
     All,
     /// All frames except those for the device's own MAC address, which belong to the host.
     ForOthers,
-    /// Only multicast and broadcast frames. Such a port never transmits: on a shared NIC, another port carries all other traffic.
+    /// Only multicast and broadcast frames. Such a port never transmits: on a shared NIC, another
+    /// port carries all other traffic.
     Groups,
-    /// No frames: the port only transmits. Used on a bond, bridge or VLAN device, whose frames AF_XDP receives on the lower devices.
+    /// No frames: the port only transmits. Used on a bond, bridge or VLAN device, whose frames
+    /// AF_XDP receives on the lower devices.
     Nothing,
 }
 
 /// The receive mode that the sockets request from the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Membership {
-    /// The receive mode is left unchanged, which suffices for a veth because it does not filter by address.
+    /// The receive mode is left unchanged, which suffices for a veth because it does not filter by
+    /// address.
     #[default]
     None,
     /// Promiscuous mode, while the sockets are open.
@@ -85,8 +88,8 @@ pub struct Socket {
     frame_filter: Frames,
 }
 
-/// Opens packet sockets on a device in the calling thread's namespace. No socket receives frames until all are ready, and none ever
-/// receives a frame of another device.
+/// Opens packet sockets on a device in the calling thread's namespace. No socket receives frames
+/// until all are ready, and none ever receives a frame of another device.
 pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
     open_filtered(index, options, None)
 }
@@ -116,8 +119,8 @@ pub fn open_filtered(
 /// Replaces the filter of a socket that was [opened](open) for `frames` by a BPF program.
 pub fn replace_filter(socket: impl AsFd, frames: Frames, program: impl AsFd) -> Result<(), Errno> {
     match sockopt::attach_program(&socket, &program) {
-        // The old and the new program are both charged to `net.core.optmem_max`. Before Linux 6.8, its default is too small for two
-        // whose constants are blinded (`bpf_jit_harden=2`).
+        // The old and the new program are both charged to `net.core.optmem_max`. Before Linux 6.8,
+        // its default is too small for two whose constants are blinded (`bpf_jit_harden=2`).
         Err(Errno::NOMEM) => {
             sockopt::attach_filter(&socket, &filter::frame_filter(frames))?;
             sockopt::attach_program(socket, program)
@@ -126,7 +129,8 @@ pub fn replace_filter(socket: impl AsFd, frames: Frames, program: impl AsFd) -> 
     }
 }
 
-/// The index of the device that a packet socket is bound to; `None` if that device has been deleted or moved to another namespace.
+/// The index of the device that a packet socket is bound to; `None` if that device has been deleted
+/// or moved to another namespace.
 pub fn device_index(socket: BorrowedFd<'_>) -> Option<u32> {
     u32::try_from(system::bound_ifindex(socket).ok()?).ok().filter(|index| *index > 0)
 }
@@ -154,7 +158,8 @@ impl AsFd for Socket {
     }
 }
 
-/// Opens a packet socket and binds it to the device, with a filter that drops every frame until the caller replaces it.
+/// Opens a packet socket and binds it to the device, with a filter that drops every frame until the
+/// caller replaces it.
 fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let to_error = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;

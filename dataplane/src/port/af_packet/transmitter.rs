@@ -10,8 +10,9 @@ use crate::offload::Capabilities;
 use crate::port::{Port, ReceiveStatus, Refused, coalesce, uso};
 use crate::time::Nanos;
 
-/// One worker's transmit side of a shared packet socket. The kernel takes no lock of the socket to send, so workers do not wait for each
-/// other. The [`Queue`](super::Queue) that reads the socket also hands it over in a hot restart.
+/// One worker's transmit side of a shared packet socket. The kernel takes no lock of the socket to
+/// send, so workers do not wait for each other. The [`Queue`](super::Queue) that reads the socket
+/// also hands it over in a hot restart.
 #[derive(Debug)]
 pub struct Transmitter {
     socket: Socket,

@@ -50,8 +50,9 @@ pub struct Driven {
 }
 
 impl Claim {
-    /// Redirects all frames of the device `name`, in the calling thread's namespace, to new AF_XDP sockets with `frames`
-    /// buffers in each fill ring. Returns the sockets in queue order, as queues of `port`.
+    /// Redirects all frames of the device `name`, in the calling thread's namespace, to new AF_XDP
+    /// sockets with `frames` buffers in each fill ring. Returns the sockets in queue order, as
+    /// queues of `port`.
     ///
     /// # Errors
     /// [`ClaimError`]; nothing stays attached then.

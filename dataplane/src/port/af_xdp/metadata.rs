@@ -9,8 +9,9 @@ pub(super) const METADATA_LEN: usize = 24;
 /// Requests checksum offload (`XDP_TXMD_FLAGS_CHECKSUM`).
 const CHECKSUM_FLAG: u64 = 1 << 1;
 
-/// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing if the checksum is not partial or the
-/// request would be invalid. The checksum field must lie in the first `first_len` bytes, or the kernel would retry the frame forever.
+/// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing
+/// if the checksum is not partial or the request would be invalid. The checksum field must lie in
+/// the first `first_len` bytes, or the kernel would retry the frame forever.
 #[inline]
 pub(super) fn request_checksum(packet: &mut Packet, first_len: usize) -> bool {
     let offload = packet.offload;

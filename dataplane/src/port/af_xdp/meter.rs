@@ -19,7 +19,8 @@ pub struct Statistics {
     pub fill_ring_empty: u64,
     /// Transmit descriptors that the kernel rejected. Nonzero indicates a bug in heddle.
     pub tx_invalid: u64,
-    /// UMEM addresses that the kernel returned on this socket although they were never submitted on it. Normally zero.
+    /// UMEM addresses that the kernel returned on this socket although they were never submitted on
+    /// it. Normally zero.
     pub foreign: u64,
     /// Frames that were not reclaimed when the port closed, since the device may still use them.
     pub quarantined: u64,
@@ -42,7 +43,8 @@ pub struct Meter {
 
 #[derive(Debug)]
 enum SocketState {
-    /// The sockets are open. Statistics are queried under the mutex, so that a reader cannot keep the sockets open after the port closes.
+    /// The sockets are open. Statistics are queried under the mutex, so that a reader cannot keep
+    /// the sockets open after the port closes.
     Open(Arc<SocketPair>),
     Closed(Statistics),
 }

@@ -1,7 +1,8 @@
 //! AF_XDP: frames of one queue of a device, as its XDP program redirects them.
 //!
 //! The arena is registered with the kernel, so frames are received into its slots and sent from
-//! them. Most devices copy between their own buffers and the arena; a few drivers (zero-copy) do not.
+//! them. Most devices copy between their own buffers and the arena; a few drivers (zero-copy) do
+//! not.
 //!
 //! A queue has a receive socket, a transmit socket and four rings. Free frames go to the kernel on
 //! the *fill* ring and return on the *receive* ring; outgoing frames go on the *transmit* ring and
@@ -52,8 +53,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// The AF_XDP port on one queue of a device.
 ///
-/// It receives once its socket is in the map of the device's XDP program, and a worker has supplied the
-/// kernel with frames, by [`AfXdp::fill`] or the first [`Port::receive`].
+/// It receives once its socket is in the map of the device's XDP program, and a worker has supplied
+/// the kernel with frames, by [`AfXdp::fill`] or the first [`Port::receive`].
 #[derive(Debug)]
 pub struct AfXdp {
     port: PortId,
@@ -157,8 +158,8 @@ impl Port for AfXdp {
         if self.received_since_drop_check >= DROP_POLL_FRAMES {
             self.poll_drops(counters);
         }
-        // With an empty fill ring, a zero-copy queue receives nothing, even for the host, and never becomes readable. So keep polling it
-        // until the pool has free buffers again.
+        // With an empty fill ring, a zero-copy queue receives nothing, even for the host, and never
+        // becomes readable. So keep polling it until the pool has free buffers again.
         let is_starved = self.socket.zero_copy && self.fill_count == 0;
         if has_frames || is_starved { ReceiveStatus::More } else { self.poll_status() }
     }
@@ -176,8 +177,8 @@ impl Port for AfXdp {
         vec![self.socket()]
     }
 
-    /// Before a hot restart, receives the remaining descriptors of a partly read multi-buffer frame, which the kernel has already
-    /// published. Other frames stay in the ring.
+    /// Before a hot restart, receives the remaining descriptors of a partly read multi-buffer
+    /// frame, which the kernel has already published. Other frames stay in the ring.
     fn leftover(
         &mut self,
         pool: &mut Pool,
@@ -193,7 +194,8 @@ impl Port for AfXdp {
         vec![self.socket(), self.socket.sockets.tx_fd.as_fd()]
     }
 
-    /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and transmit ring sizes, and the UMEM layout.
+    /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and
+    /// transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
         let RingSizes { rx_slots, tx_slots } = self.ring_sizes;
         let [depth, receive, transmit] = [self.fill_target, rx_slots, tx_slots].map(u64::from);
@@ -210,12 +212,14 @@ impl Port for AfXdp {
 
     /// Closes the sockets, and reclaims the frames that the kernel no longer uses.
     ///
-    /// In copy mode, closing waits for the last receive copy (`xsk_unbind_dev`). Transmitted frames are copied when the kernel takes the
-    /// descriptor, except on a few devices (not veths) that refer to the UMEM's pages until completion (`IFF_TX_SKB_NO_LINEAR`). A
-    /// zero-copy driver uses the UMEM until the kernel asynchronously releases the socket.
+    /// In copy mode, closing waits for the last receive copy (`xsk_unbind_dev`). Transmitted frames
+    /// are copied when the kernel takes the descriptor, except on a few devices (not veths) that
+    /// refer to the UMEM's pages until completion (`IFF_TX_SKB_NO_LINEAR`). A zero-copy driver uses
+    /// the UMEM until the kernel asynchronously releases the socket.
     ///
-    /// So a [`Peer::Veth`] port reclaims all frames, any other copy-mode port all except those being transmitted, and a zero-copy port only
-    /// completed ones. The other frames are counted, and stay with the kernel until [`AfXdp::reclaim`]. A queue that was handed to another
+    /// So a [`Peer::Veth`] port reclaims all frames, any other copy-mode port all except those
+    /// being transmitted, and a zero-copy port only completed ones. The other frames are counted,
+    /// and stay with the kernel until [`AfXdp::reclaim`]. A queue that was handed to another
     /// process is left untouched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         if self.is_handed_off {

@@ -9,7 +9,8 @@ use super::socket::{self, RingSizes, Socket, SocketPair, UmemBinding};
 use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
 use crate::memory::{Frame, Ledger, Purpose};
 
-/// The size of the transmit and completion rings, in descriptors: enough for two batches of packets, or one batch of jumbo frames.
+/// The size of the transmit and completion rings, in descriptors: enough for two batches of
+/// packets, or one batch of jumbo frames.
 const TX_RING_SIZE: u32 = 1024;
 /// The maximum size of a fill ring, in slots.
 const MAX_FILL_FRAMES: u32 = 1 << 15;
@@ -57,24 +58,27 @@ impl AfXdp {
         Ok(Self::new(socket, layout, ledger, settings))
     }
 
-    /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it in the device's
-    /// namespace, with the XDP program attached.
+    /// Opens a port on another queue of the same device, sharing this port's UMEM registration and
+    /// bind flags. Call it in the device's namespace, with the XDP program attached.
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let umem_binding = UmemBinding::Shared(self.socket());
         let socket = Socket::bind(settings.queue, RingSizes::for_settings(settings), umem_binding)?;
         Ok(Self::new(socket, self.umem_layout, &self.frame_owners, settings))
     }
 
-    /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3, which do not report that.
-    /// The test restarts the queue if it succeeds. Call it in the device's namespace.
+    /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3,
+    /// which do not report that. The test restarts the queue if it succeeds. Call it in the
+    /// device's namespace.
     pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
         let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
         socket::open_umem_socket(queue, Layout::ZERO_COPY.registration(ledger), binding.flags())
             .is_ok()
     }
 
-    /// Adopts another process's queue on this memory, from its [descriptors](crate::port::Port::descriptors) and
-    /// [parameters](crate::port::Port::parameters). Call [`resume`](crate::port::Port::resume) before using it.
+    /// Adopts another process's queue on this memory, from its
+    /// [descriptors](crate::port::Port::descriptors) and
+    /// [parameters](crate::port::Port::parameters). Call [`resume`](crate::port::Port::resume)
+    /// before using it.
     ///
     /// # Errors
     /// [`struct@Error`] if something is missing, or the kernel refuses to map the rings.
@@ -99,20 +103,24 @@ impl AfXdp {
         Ok(Self { owner_id, ring_sizes, kernel_drops, is_handed_off: true, ..port })
     }
 
-    /// Reclaims the UMEM frames of another process's closed queues, given their [parameters](crate::port::Port::parameters).
-    /// Frames that a device may still access are not reclaimed: see [`close`](crate::port::Port::close).
+    /// Reclaims the UMEM frames of another process's closed queues, given their
+    /// [parameters](crate::port::Port::parameters). Frames that a device may still access are not
+    /// reclaimed: see [`close`](crate::port::Port::close).
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
             let [.., layout] = *queue;
-            // Unaligned chunks identify a copy-mode port, because only the UMEM that those ports share has them.
+            // Unaligned chunks identify a copy-mode port, because only the UMEM that those ports
+            // share has them.
             if Layout::from(layout).unaligned {
                 Self::reclaim(ledger, queue, &mut give);
             }
         }
     }
 
-    /// Reclaims all frames that a closed queue with these [parameters](crate::port::Port::parameters) had given to the kernel. The
-    /// kernel must have released its sockets, which is certain once another socket has been bound to the same queue of the device.
+    /// Reclaims all frames that a closed queue with these
+    /// [parameters](crate::port::Port::parameters) had given to the kernel. The kernel must have
+    /// released its sockets, which is certain once another socket has been bound to the same queue
+    /// of the device.
     pub fn reclaim(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         let Some(&borrower) = parameters.first() else { return };
         let mut borrower = ledger.borrower_again(borrower);

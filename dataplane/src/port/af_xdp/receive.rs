@@ -43,7 +43,8 @@ impl AfXdp {
             let descriptor = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(descriptor, pool) else { continue };
             let has_more_buffers = descriptor.options & XDP_PKT_CONTD != 0;
-            // Copy multi-buffer frames into one packet. Also copy a frame that fills its chunk, since it has no tailroom.
+            // Copy multi-buffer frames into one packet. Also copy a frame that fills its chunk,
+            // since it has no tailroom.
             if has_more_buffers
                 || self.reassembly.is_some()
                 || packet.capacity() < packet.len() + TAILROOM
@@ -71,8 +72,8 @@ impl AfXdp {
                 Ok(offset) => {
                     self.socket.fill.push(|slot| slot.store(offset as u64, Ordering::Relaxed))
                 }
-                // Unreachable: recording a buffer as kernel-owned fails only if it is outside the UMEM, and all of this worker's buffers
-                // are in it.
+                // Unreachable: recording a buffer as kernel-owned fails only if it is outside the
+                // UMEM, and all of this worker's buffers are in it.
                 Err(frame) => {
                     pool.give(frame);
                     break;
@@ -93,7 +94,8 @@ impl AfXdp {
         match rustix::net::recv(self.socket(), &mut empty_buffer, RecvFlags::DONTWAIT) {
             Err(error) if is_device_gone(error) => ReceiveStatus::Gone,
             Err(Errno::INTR) => ReceiveStatus::More,
-            // Any other result counts as an empty queue, including a device that is down, since it may come up again.
+            // Any other result counts as an empty queue, including a device that is down, since it
+            // may come up again.
             _ => ReceiveStatus::Empty,
         }
     }
@@ -145,8 +147,9 @@ impl AfXdp {
     }
 }
 
-/// Recognises the partial checksums of frames from this host's kernel. Another core has usually written the frames, and without a
-/// prefetch the first read of each takes longer than the whole pipeline.
+/// Recognises the partial checksums of frames from this host's kernel. Another core has usually
+/// written the frames, and without a prefetch the first read of each takes longer than the whole
+/// pipeline.
 fn detect_checksums(packets: &mut [Packet]) {
     const PREFETCH_DISTANCE: usize = 16;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch);

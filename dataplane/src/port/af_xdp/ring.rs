@@ -29,7 +29,8 @@ pub(super) struct Descriptor {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DescriptorFields {
-    /// The byte offset in the UMEM. With unaligned chunks, the upper 16 bits hold the data's offset within the buffer.
+    /// The byte offset in the UMEM. With unaligned chunks, the upper 16 bits hold the data's offset
+    /// within the buffer.
     pub(super) address: u64,
     pub(super) length: u32,
     /// The descriptor's flags: `XDP_PKT_CONTD` and `XDP_TX_METADATA`.
@@ -88,7 +89,8 @@ pub(super) trait RingMemory {
 #[derive(Debug)]
 pub(super) struct Producer<B> {
     memory: B,
-    /// The index of the next slot to write. The shared producer index catches up with it on publication.
+    /// The index of the next slot to write. The shared producer index catches up with it on
+    /// publication.
     write_index: u32,
     /// The end of the writable range: the consumer's cached index plus the size.
     write_limit: u32,
@@ -354,7 +356,8 @@ mod loom_tests {
     use super::heap::HeapRing;
     use super::*;
 
-    /// Sends three values through a two-slot ring while the index wraps around. Each must be read once, in order and intact.
+    /// Sends three values through a two-slot ring while the index wraps around. Each must be read
+    /// once, in order and intact.
     #[test]
     fn loom_consumer_reads_ring_entries_in_order() {
         loom::model(|| {

@@ -51,8 +51,8 @@ pub struct Settings {
     pub port: PortId,
     /// The queue.
     pub queue: Queue,
-    /// The number of frames in the fill ring, at most 32,768. An idle port holds this many buffers, and can absorb a burst of this size
-    /// while its worker is busy.
+    /// The number of frames in the fill ring, at most 32,768. An idle port holds this many buffers,
+    /// and can absorb a burst of this size while its worker is busy.
     pub frames: u32,
     /// The kind of link.
     pub peer: Peer,
@@ -79,7 +79,8 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// All combinations of bind options, in order of preference. Binding fails for those that the kernel or the driver does not support.
+    /// All combinations of bind options, in order of preference. Binding fails for those that the
+    /// kernel or the driver does not support.
     pub const ALL: [Self; 4] = [
         Self { mode: Mode::ZeroCopy, multi_buffer: true },
         Self { mode: Mode::ZeroCopy, multi_buffer: false },

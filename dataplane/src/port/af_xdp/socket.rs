@@ -20,7 +20,8 @@ use super::ring::{Consumer, Descriptor, Producer, Ring, RingMemory};
 use super::{Error, Queue};
 use crate::sync::{AtomicU32, AtomicU64};
 
-/// The number of descriptors that the kernel transmits per send call: one batch. Configurable since Linux 6.17.
+/// The number of descriptors that the kernel transmits per send call: one batch. Configurable since
+/// Linux 6.17.
 const TX_BUDGET: u32 = 256;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
@@ -46,8 +47,9 @@ pub(super) enum UmemBinding<'a> {
 
 /// The file descriptors of a queue's receive and transmit sockets.
 ///
-/// Each transmit completion wakes whatever polls the sending socket. The worker polls the receive socket, so transmitting on it would cost
-/// a wake-up per packet. A separate socket that is never polled transmits instead.
+/// Each transmit completion wakes whatever polls the sending socket. The worker polls the receive
+/// socket, so transmitting on it would cost a wake-up per packet. A separate socket that is never
+/// polled transmits instead.
 #[derive(Debug)]
 pub(super) struct SocketPair {
     /// The receive socket, which has the fill and completion rings and is polled.
@@ -57,7 +59,8 @@ pub(super) struct SocketPair {
 
 /// Two AF_XDP sockets bound to the same queue, with their rings.
 ///
-/// The ring fields come first so that they are dropped before the descriptors: a mapping keeps its socket open and the queue busy.
+/// The ring fields come first so that they are dropped before the descriptors: a mapping keeps its
+/// socket open and the queue busy.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) rx: Consumer<Mapping<Descriptor>>,
@@ -95,7 +98,8 @@ impl Socket {
         //
         // SAFETY: the value holds no address.
         let _ = unsafe { set(tx_fd, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
-        // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
+        // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need
+        // more send calls.
         let _ = sockopt::set_socket_send_buffer_size_force(tx_fd, SEND_BUFFER_BYTES);
         socket.detect_zero_copy().map_err(to_error("XDP_OPTIONS"))
     }
@@ -138,7 +142,8 @@ impl Socket {
     }
 }
 
-/// Opens an AF_XDP socket that carries no traffic, and only registers the UMEM and keeps it registered.
+/// Opens an AF_XDP socket that carries no traffic, and only registers the UMEM and keeps it
+/// registered.
 pub(super) fn open_umem_socket(
     queue: Queue,
     registration: XdpUmemReg,
@@ -170,7 +175,8 @@ fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: UmemBinding<'_>) -> Result<(),
     match memory {
         UmemBinding::Own(_, flags) => rustix::net::bind(fd, &sockaddr_with(flags)),
         UmemBinding::Shared(shared_umem_fd) => {
-            // A socket that shares a UMEM inherits the owner's bind flags, and must not pass them again.
+            // A socket that shares a UMEM inherits the owner's bind flags, and must not pass them
+            // again.
             let addr = sockaddr_with(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
         }
@@ -200,7 +206,8 @@ struct Offsets {
 unsafe impl<T: Sync> Send for Mapping<T> {}
 
 impl Offsets {
-    /// Validates the kernel's ring offsets; `None` if they are misaligned or exceed `bytes`. `slots` is the slot array's size in bytes.
+    /// Validates the kernel's ring offsets; `None` if they are misaligned or exceed `bytes`.
+    /// `slots` is the slot array's size in bytes.
     fn new(layout: XdpRingOffset, bytes: usize, slots: usize) -> Option<Self> {
         let checked_offset = |offset: u64, align: usize, length: usize| {
             let start = usize::try_from(offset).ok()?;
@@ -212,7 +219,8 @@ impl Offsets {
         Some(Self {
             producer: word_offset(layout.producer)?,
             consumer: word_offset(layout.consumer)?,
-            // Kernels before 5.4 have no ring flags field and no `need_wakeup`, and are not supported.
+            // Kernels before 5.4 have no ring flags field and no `need_wakeup`, and are not
+            // supported.
             flags: word_offset(layout.flags?)?,
             slots: checked_offset(layout.desc, align_of::<AtomicU64>(), slots)?,
         })
@@ -261,8 +269,8 @@ impl<T> RingMemory for Mapping<T> {
 
 impl<T> Drop for Mapping<T> {
     fn drop(&mut self) {
-        // SAFETY: mapped by `map_ring`, and no reference outlives `self`. An error would leave the range
-        // mapped, which only keeps the queue busy.
+        // SAFETY: mapped by `map_ring`, and no reference outlives `self`. An error would leave the
+        // range mapped, which only keeps the queue busy.
         let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_len) };
     }
 }

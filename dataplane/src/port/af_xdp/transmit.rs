@@ -72,8 +72,8 @@ impl AfXdp {
                 self.write_descriptors(slot, buffers, count, metadata);
                 Ok(())
             }
-            // Unreachable: recording a buffer as kernel-owned fails only if it is outside the UMEM, and all of this worker's buffers are in
-            // it.
+            // Unreachable: recording a buffer as kernel-owned fails only if it is outside the UMEM,
+            // and all of this worker's buffers are in it.
             Err(frame) => Err((Packet::new(frame, port), TransmitError::Failed)),
         }
     }
@@ -115,7 +115,8 @@ impl AfXdp {
             return Err((packet, TransmitError::Failed));
         }
         if self.umem_layout.tx_metadata && packet.headroom() < METADATA_LEN {
-            // The packet lacks headroom for the metadata, so it is copied. None of heddle's encapsulations uses that much headroom.
+            // The packet lacks headroom for the metadata, so it is copied. None of heddle's
+            // encapsulations uses that much headroom.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
             };
@@ -138,8 +139,8 @@ impl AfXdp {
         }
     }
 
-    /// Publishes the written transmit descriptors, and calls send(2) repeatedly while the kernel consumes some and `wakeups_left` is not
-    /// used up. Unconsumed descriptors stay in the ring.
+    /// Publishes the written transmit descriptors, and calls send(2) repeatedly while the kernel
+    /// consumes some and `wakeups_left` is not used up. Unconsumed descriptors stay in the ring.
     pub(super) fn kick_tx(&mut self, wakeups_left: &mut u32, give: &mut impl FnMut(Frame)) {
         self.socket.tx.publish();
         while *wakeups_left > 0 && self.socket.tx.needs_wakeup() {
@@ -148,8 +149,9 @@ impl AfXdp {
                 break;
             }
             *wakeups_left -= 1;
-            // Ignore the result, since the ring's indices show the progress. Expected errors are EAGAIN (budget reached or send buffer
-            // full), EBUSY (the device dropped a frame) and ENETDOWN.
+            // Ignore the result, since the ring's indices show the progress. Expected errors are
+            // EAGAIN (budget reached or send buffer full), EBUSY (the device dropped a frame) and
+            // ENETDOWN.
             let _ = rustix::net::send(self.socket.sockets.tx_fd.as_fd(), &[], SendFlags::DONTWAIT);
             if self.reclaim_completed(give) == 0 && self.socket.tx.pending_count() == pending {
                 break;
@@ -173,7 +175,8 @@ impl AfXdp {
         completed
     }
 
-    /// Reclaims the transmit descriptors that the kernel has not consumed. No send call may follow, or the kernel would still read them.
+    /// Reclaims the transmit descriptors that the kernel has not consumed. No send call may follow,
+    /// or the kernel would still read them.
     pub(super) fn reclaim_unsent(&mut self, frames: &mut Vec<Frame>) {
         for buffer in self.socket.tx.read_pending(Descriptor::load) {
             self.reclaim_descriptor(buffer.address, &mut |frame| frames.push(frame));
@@ -193,8 +196,9 @@ impl AfXdp {
     }
 }
 
-/// Copies a packet that crosses a UMEM chunk boundary to the start of a small buffer, for sockets without multi-buffer support. Such
-/// sockets have no transmit metadata either, so the copy needs no headroom.
+/// Copies a packet that crosses a UMEM chunk boundary to the start of a small buffer, for sockets
+/// without multi-buffer support. Such sockets have no transmit metadata either, so the copy needs
+/// no headroom.
 #[cold]
 #[inline(never)]
 fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, TransmitError)> {

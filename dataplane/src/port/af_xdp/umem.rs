@@ -10,16 +10,19 @@ use super::metadata::METADATA_LEN;
 use super::{Binding, Error, Mode, Queue, socket};
 use crate::memory::{Ledger, SMALL_BYTES};
 
-/// The queue to which the socket that keeps the UMEM registered is bound: that of `lo`, which has index 1 in every namespace.
+/// The queue to which the socket that keeps the UMEM registered is bound: that of `lo`, which has
+/// index 1 in every namespace.
 const LOOPBACK_QUEUE: Queue = Queue { device: 1, number: 0 };
 
-/// The flag that tells the kernel to use [`XdpUmemReg::tx_metadata_len`] (`XDP_UMEM_TX_METADATA_LEN`).
+/// The flag that tells the kernel to use [`XdpUmemReg::tx_metadata_len`]
+/// (`XDP_UMEM_TX_METADATA_LEN`).
 const TX_METADATA_LEN: XdpUmemRegFlags = XdpUmemRegFlags::from_bits_retain(1 << 2);
 
 /// The chunk layout and the features of a UMEM registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// The chunk size in bytes. A receive buffer including the kernel's headroom, or a transmit buffer including its metadata, must fit it.
+    /// The chunk size in bytes. A receive buffer including the kernel's headroom, or a transmit
+    /// buffer including its metadata, must fit it.
     pub(super) chunk_size: usize,
     /// Whether buffers may cross chunk boundaries.
     pub(super) unaligned: bool,
@@ -35,8 +38,9 @@ pub struct Layout {
 /// its copy mode, so a device that may support zero-copy registers the same memory
 /// [separately](super::AfXdp::open_native).
 ///
-/// Chunks are unaligned (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`), so that a large GSO buffer can be sent in place. With aligned
-/// chunks no buffer may cross a boundary, or, with metadata, begin in the 24 bytes after one.
+/// Chunks are unaligned (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`), so that a large GSO buffer can be sent
+/// in place. With aligned chunks no buffer may cross a boundary, or, with metadata, begin in the 24
+/// bytes after one.
 ///
 /// Registration pins all pages of the arena. The kernel keeps about 128 bytes per chunk for each
 /// socket: 3 % of the arena.
@@ -48,8 +52,8 @@ pub struct Umem {
 }
 
 impl Umem {
-    /// Registers the packet memory as a UMEM, through a socket on `lo` in the calling thread's namespace. A namespace
-    /// can have only one such socket at a time.
+    /// Registers the packet memory as a UMEM, through a socket on `lo` in the calling thread's
+    /// namespace. A namespace can have only one such socket at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let no_metadata = Layout { tx_metadata: false, ..Layout::COPY };
         let try_register = |layout: Layout| {
@@ -58,7 +62,8 @@ impl Umem {
                 socket::open_umem_socket(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
             Ok(Self { umem_socket, frame_owners: Arc::clone(&ledger), layout })
         };
-        // Fall back to fewer features on EINVAL: kernels before 6.8 lack transmit metadata, and those before 6.6 lack multi-buffer frames.
+        // Fall back to fewer features on EINVAL: kernels before 6.8 lack transmit metadata, and
+        // those before 6.6 lack multi-buffer frames.
         for layout in [Layout::COPY, no_metadata] {
             match try_register(layout) {
                 Err(Error { source: Errno::INVAL, .. }) => {}
@@ -117,7 +122,8 @@ impl Layout {
     const COPY: Self =
         Self { chunk_size: SMALL_BYTES, unaligned: true, tx_metadata: true, multi_buffer: true };
 
-    /// The layout for zero-copy drivers. They need aligned chunks, and transmit metadata is off because support for it cannot be queried.
+    /// The layout for zero-copy drivers. They need aligned chunks, and transmit metadata is off
+    /// because support for it cannot be queried.
     pub(super) const ZERO_COPY: Self =
         Self { chunk_size: SMALL_BYTES, unaligned: false, tx_metadata: false, multi_buffer: true };
 

@@ -30,7 +30,8 @@ pub struct Meter {
     rate_version: AtomicU64,
 }
 
-/// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets take longer to send, the limit is raised.
+/// The smallest limit on queueing delay, in nanoseconds. At rates so low that a few GSO packets
+/// take longer to send, the limit is raised.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
 /// The size of two maximum GSO packets, in bytes.
 const TWO_GSO_PACKETS: u64 = 2 << 16;
@@ -52,7 +53,8 @@ impl Meter {
         self.rate_version.load(Ordering::Acquire)
     }
 
-    /// Charges a packet's size against both rate limits, and returns its departure time; `None` if it would be delayed too long.
+    /// Charges a packet's size against both rate limits, and returns its departure time; `None` if
+    /// it would be delayed too long.
     pub fn reserve(&self, (bytes, packets): (u64, u64), now: Nanos) -> Option<Nanos> {
         let bytes = self.byte_bucket.reserve(bytes, now)?;
         // The bytes stay charged even if the packet rate rejects the packet.
@@ -60,8 +62,9 @@ impl Meter {
     }
 }
 
-/// The state of one rate limit, using GCRA's virtual scheduling (ITU-T I.371): each packet advances a virtual clock by its transmission
-/// time. The clock may lag real time by the burst allowance. When it is ahead of real time, packets are delayed.
+/// The state of one rate limit, using GCRA's virtual scheduling (ITU-T I.371): each packet advances
+/// a virtual clock by its transmission time. The clock may lag real time by the burst allowance.
+/// When it is ahead of real time, packets are delayed.
 #[derive(Debug, Default)]
 struct Bucket {
     per_second: AtomicU64,
@@ -79,7 +82,8 @@ impl Bucket {
         let old_rate = self.per_second.swap(rate.per_second, Ordering::Relaxed);
         let has_changed = burst_changed || old_rate != rate.per_second;
         if has_changed {
-            // Reset the virtual clock, which a previous low rate may have advanced many seconds into the future.
+            // Reset the virtual clock, which a previous low rate may have advanced many seconds
+            // into the future.
             self.virtual_time_ns.store(0, Ordering::Relaxed);
         }
         has_changed
@@ -103,7 +107,8 @@ impl Bucket {
     }
 }
 
-/// The nanoseconds needed to send `amount` bytes or packets at this rate, rounded up so that the rate is never exceeded.
+/// The nanoseconds needed to send `amount` bytes or packets at this rate, rounded up so that the
+/// rate is never exceeded.
 fn duration_ns(amount: u64, per_second: u64) -> u64 {
     match per_second {
         0 => 0,
@@ -183,8 +188,8 @@ mod tests {
             for from in 0..sent.len() {
                 let mut total_bytes = 0;
                 for (departure, bytes) in &sent[from..] {
-                    // The bound allows one extra packet, because the interval's last packet departs before its transmission time has
-                    // elapsed.
+                    // The bound allows one extra packet, because the interval's last packet departs
+                    // before its transmission time has elapsed.
                     let max_bytes = burst + departure.since(sent[from].0).0 * per_second / 1_000_000_000;
                     prop_assert!(total_bytes <= max_bytes + 1, "{total_bytes} of {max_bytes}");
                     total_bytes += bytes;

@@ -116,7 +116,8 @@ fn gso_packet_counts_against_the_rate_limit_per_segment() {
     pool.give(packet.into_frame());
 }
 
-/// A busy worker may transmit on the port again before it polls the timer, and must not lose the timer's readiness by that.
+/// A busy worker may transmit on the port again before it polls the timer, and must not lose the
+/// timer's readiness by that.
 #[test]
 fn transmit_does_not_rearm_an_expired_timer() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
@@ -131,7 +132,8 @@ fn transmit_does_not_rearm_an_expired_timer() {
 
 #[test]
 fn packets_dropped_by_a_full_queue_do_not_count_against_the_rate_limit() {
-    // At this rate, sending all packets would take 19 ms, and sending those that fit the delay queue takes 5.12 ms.
+    // At this rate, sending all packets would take 19 ms, and sending those that fit the delay
+    // queue takes 5.12 ms.
     let bytes = Rate { per_second: 100_000_000, burst: 0 };
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));
     let refused = fixture.transmit(0..1_900);

@@ -29,7 +29,8 @@ impl Link {
         self.to_ethernet(Vec::new()).map(drop)
     }
 
-    /// Converts a captured record to an Ethernet frame. If the record was truncated, it is padded with zeroes to `original_len`.
+    /// Converts a captured record to an Ethernet frame. If the record was truncated, it is padded
+    /// with zeroes to `original_len`.
     pub(super) fn decode_frame(self, captured: &[u8], original_len: u32) -> Result<Vec<u8>, Fault> {
         let length = usize::try_from(original_len).unwrap_or(usize::MAX).max(captured.len());
         if length > captured.len().max(MAX_PADDED_LEN) {
@@ -40,8 +41,8 @@ impl Link {
         self.to_ethernet(bytes)
     }
 
-    /// Converts a record of this link type to an Ethernet frame. Missing MAC addresses are zero. A record that is shorter than its link
-    /// header becomes an empty frame.
+    /// Converts a record of this link type to an Ethernet frame. Missing MAC addresses are zero. A
+    /// record that is shorter than its link header becomes an empty frame.
     fn to_ethernet(self, record: Vec<u8>) -> Result<Vec<u8>, Fault> {
         let frame = match self.link_type {
             DataLink::ETHERNET => return Ok(record),
@@ -59,8 +60,8 @@ impl Link {
 
 const LINUX_SLL2: u32 = 276;
 
-/// Converts a Linux cooked capture (SLL) record to an Ethernet frame, given the offsets of its ethertype, source address length, source
-/// address and payload.
+/// Converts a Linux cooked capture (SLL) record to an Ethernet frame, given the offsets of its
+/// ethertype, source address length, source address and payload.
 fn from_sll(record: &[u8], [ethertype, length, address, payload]: [usize; 4]) -> Option<Vec<u8>> {
     let (header, payload) = record.split_at_checked(payload)?;
     let source = if header[length] == 6 { &header[address..][..6] } else { &[0; 6] };

@@ -1,6 +1,7 @@
 //! The capture port: writes transmitted packets to a pcap file.
 //!
-//! It receives nothing. A replay gets its input frames and the current time by merging the records of several [`Reader`]s in time order.
+//! It receives nothing. A replay gets its input frames and the current time by merging the records
+//! of several [`Reader`]s in time order.
 
 mod link;
 mod pcapng;
@@ -26,7 +27,8 @@ use crate::time::Nanos;
 pub use crate::released::port::pcap::*;
 pub use reader::{CaptureError, Fault, Reader, Record};
 
-/// The state that all capture ports of one replay share: the current time, and the first write error.
+/// The state that all capture ports of one replay share: the current time, and the first write
+/// error.
 #[derive(Debug, Default)]
 pub struct ReplayClock {
     now: AtomicU64,

@@ -1,4 +1,5 @@
-//! Reads pcapng (draft-ietf-opsawg-pcapng). The `pcap-file` crate is not used, because it rejects valid option lists without an end marker.
+//! Reads pcapng (draft-ietf-opsawg-pcapng). The `pcap-file` crate is not used, because it rejects
+//! valid option lists without an end marker.
 
 use std::io::{BufRead, Read};
 use std::time::Duration;

@@ -17,7 +17,8 @@ use crate::time::Nanos;
 pub struct Record {
     /// When it was captured, in nanoseconds since 1970.
     pub time: Nanos,
-    /// The frame, from its Ethernet header on. MAC addresses and bytes that were not captured are zero.
+    /// The frame, from its Ethernet header on. MAC addresses and bytes that were not captured are
+    /// zero.
     pub bytes: Vec<u8>,
 }
 
@@ -74,7 +75,8 @@ pub struct Reader<R: Read> {
     record_count: u64,
 }
 
-/// A reader that first replays the bytes consumed for format detection, and then continues with the file.
+/// A reader that first replays the bytes consumed for format detection, and then continues with the
+/// file.
 type Peeked<R> = Chain<Cursor<Vec<u8>>, R>;
 
 enum Source<R> {
@@ -155,7 +157,8 @@ fn next_pcap_record<R: Read>(
     reader: &mut PcapReader<R>,
 ) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
     let header = reader.header();
-    // Read the raw record, because `pcap-file` would reject an original length above the snap length.
+    // Read the raw record, because `pcap-file` would reject an original length above the snap
+    // length.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
     let nanos_per_unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
@@ -199,7 +202,8 @@ mod tests {
         writer.into_writer()
     }
 
-    /// Builds a pcapng file with one interface that has these options, and one frame whose raw time stamp is `units`.
+    /// Builds a pcapng file with one interface that has these options, and one frame whose raw time
+    /// stamp is `units`.
     fn pcapng_file(options: Vec<InterfaceDescriptionOption<'static>>, units: u64) -> Vec<u8> {
         let mut writer = PcapNgWriter::new(Vec::new()).unwrap();
         let interface =

@@ -1,8 +1,9 @@
 //! Opens and configures TAP devices through `/dev/net/tun` and its ioctls (`linux/if_tun.h`).
 //!
-//! Devices are persistent: when heddle dies they keep their addresses and routes, without carrier, and the next heddle reopens their
-//! queues. The kernel looks a device up in the namespace of the thread that opens `/dev/net/tun`, so a device that has moved into a
-//! container must be opened from a thread in that container's namespace.
+//! Devices are persistent: when heddle dies they keep their addresses and routes, without carrier,
+//! and the next heddle reopens their queues. The kernel looks a device up in the namespace of the
+//! thread that opens `/dev/net/tun`, so a device that has moved into a container must be opened
+//! from a thread in that container's namespace.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -47,8 +48,8 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     Ok(queues)
 }
 
-/// Like [`open`], but the kernel selects queues by its own flow hash instead of heddle's steering program. That suits a
-/// TAP from which heddle only receives.
+/// Like [`open`], but the kernel selects queues by its own flow hash instead of heddle's steering
+/// program. That suits a TAP from which heddle only receives.
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
@@ -58,7 +59,8 @@ pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapErro
     Ok(queues)
 }
 
-/// Creates a TAP for another program to open. It is deleted with the returned queue unless it is [made persistent](set_persistent).
+/// Creates a TAP for another program to open. It is deleted with the returned queue unless it is
+/// [made persistent](set_persistent).
 pub fn create_for(name: &str, access: TapAccess) -> Result<OwnedFd, TapError> {
     let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues = if access.is_multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
@@ -72,7 +74,8 @@ pub fn create_for(name: &str, access: TapAccess) -> Result<OwnedFd, TapError> {
     Ok(queue)
 }
 
-/// Opens one queue of a TAP as a hypervisor does: with a virtio-net header, offloads and carrier. Creates the device if necessary.
+/// Opens one queue of a TAP as a hypervisor does: with a virtio-net header, offloads and carrier.
+/// Creates the device if necessary.
 pub fn open_as_hypervisor(name: &str, is_multi_queue: bool) -> Result<OwnedFd, TapError> {
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queue = open_queue_with(name, if is_multi_queue { libc::IFF_MULTI_QUEUE } else { 0 })?;
@@ -80,7 +83,8 @@ pub fn open_as_hypervisor(name: &str, is_multi_queue: bool) -> Result<OwnedFd, T
     Ok(queue)
 }
 
-/// Makes the kernel segment packets and finish their checksums before it passes them to any queue of the device.
+/// Makes the kernel segment packets and finish their checksums before it passes them to any queue
+/// of the device.
 pub fn disable_offloads(queue: &OwnedFd) -> Result<(), Errno> {
     ioctl_by_value(queue, libc::TUNSETOFFLOAD, 0)
 }
@@ -109,7 +113,8 @@ pub fn is_there(queue: BorrowedFd<'_>) -> bool {
     name(queue).is_some()
 }
 
-/// Whether the device of a TAP queue was deleted. Unlike the ioctls, `tun_chr_poll` does not wait for the RTNL lock.
+/// Whether the device of a TAP queue was deleted. Unlike the ioctls, `tun_chr_poll` does not wait
+/// for the RTNL lock.
 pub fn is_deleted(queue: BorrowedFd<'_>) -> bool {
     let mut fds = [PollFd::new(&queue, PollFlags::empty())];
     let result = rustix::event::poll(&mut fds, Some(&Timespec::default()));
@@ -158,7 +163,8 @@ fn attach_queue(queue: &OwnedFd, name: &str, flags: c_int) -> Result<(), Errno> 
     check_result(result)
 }
 
-/// Enables checksum and segmentation offload on the TAP. Returns whether that includes UDP segmentation, which kernels before 6.2 reject.
+/// Enables checksum and segmentation offload on the TAP. Returns whether that includes UDP
+/// segmentation, which kernels before 6.2 reject.
 pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
     let tcp_offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     let udp_offloads = libc::TUN_F_USO4 | libc::TUN_F_USO6;

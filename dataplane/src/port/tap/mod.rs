@@ -66,7 +66,8 @@ impl Port for Tap {
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
 }
 
-/// Implements [`Port::receive`] for a TAP queue. `correct` may change each frame before it is validated.
+/// Implements [`Port::receive`] for a TAP queue. `correct` may change each frame before it is
+/// validated.
 #[inline]
 pub(super) fn receive(
     queue: BorrowedFd<'_>,

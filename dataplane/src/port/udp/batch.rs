@@ -5,8 +5,9 @@ use crate::memory::Packet;
 use crate::offload::{Checksum, Gso, Offload};
 use crate::wire::esp;
 
-/// The layout of a UDP GSO or GRO batch: the payloads of several datagrams behind one set of Ethernet, IP and UDP headers. All payloads but
-/// the last have the same length. The length fields in the headers are ignored.
+/// The layout of a UDP GSO or GRO batch: the payloads of several datagrams behind one set of
+/// Ethernet, IP and UDP headers. All payloads but the last have the same length. The length fields
+/// in the headers are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Batch {
@@ -24,13 +25,15 @@ impl Batch {
         Offload { checksum, gso, gso_size: payload_len, ..Offload::PLAIN }
     }
 
-    /// The total length of a packet's Ethernet, IP and UDP headers; zero if it does not start with those headers.
+    /// The total length of a packet's Ethernet, IP and UDP headers; zero if it does not start with
+    /// those headers.
     pub(crate) fn headers_len(packet: &Packet) -> usize {
         OuterHeaders::parse(packet.data()).map_or(0, |address| address.headers_len)
     }
 
-    /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet on the underlay is
-    /// not a batch: it comes from a VXLAN device, and its segment size refers to the inner packet.
+    /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500.
+    /// Any other GSO packet on the underlay is not a batch: it comes from a VXLAN device, and its
+    /// segment size refers to the inner packet.
     #[inline]
     pub fn received(packet: &Packet) -> Option<Self> {
         let gso_size = packet.offload.gso_size;

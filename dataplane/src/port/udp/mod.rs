@@ -10,8 +10,8 @@
 //! and the kernel has verified it on receive. The inner checksum of a received packet may be
 //! [partial], which the socket does not report.
 //!
-//! For flow offload, a kernel VXLAN device has the UDP port. Workers then still send by sockets, and
-//! read from a TAP what the device's program has not forwarded. Those packets have their outer
+//! For flow offload, a kernel VXLAN device has the UDP port. Workers then still send by sockets,
+//! and read from a TAP what the device's program has not forwarded. Those packets have their outer
 //! headers, and may be GSO packets.
 
 mod batch;
@@ -43,14 +43,17 @@ use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
 
-/// The minimum number of received messages between two reads of the kernel's drop counter. A socket drops only when its buffer is full,
-/// which normally takes more messages than this. With a smaller buffer, drops are just counted a little later.
+/// The minimum number of received messages between two reads of the kernel's drop counter. A socket
+/// drops only when its buffer is full, which normally takes more messages than this. With a smaller
+/// buffer, drops are just counted a little later.
 const DROP_POLL_MESSAGES: usize = 64;
 
-/// A port that combines one worker's queues on the VXLAN port and on the ESP-in-UDP port (RFC 3948).
+/// A port that combines one worker's queues on the VXLAN port and on the ESP-in-UDP port (RFC
+/// 3948).
 pub type Both = super::bundle::Bundle;
 
-/// Combines the VXLAN queue and the ESP queue into one port. Packets with source port 4500 are sent on the ESP queue.
+/// Combines the VXLAN queue and the ESP queue into one port. Packets with source port 4500 are sent
+/// on the ESP queue.
 pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     Both::new(queues).with_alternate_transmit(|packet| {
         OuterHeaders::parse(packet.data())
@@ -58,8 +61,8 @@ pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     })
 }
 
-/// Combines `raw`, a port that sends whole frames, with `clear`, a UDP socket port for unencrypted VXLAN. All UDP
-/// packets except ESP are sent on `clear`.
+/// Combines `raw`, a port that sends whole frames, with `clear`, a UDP socket port for unencrypted
+/// VXLAN. All UDP packets except ESP are sent on `clear`.
 pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
     Box::new(Both::new([raw, clear]).with_alternate_transmit(|packet| {
         OuterHeaders::parse(packet.data())
@@ -71,7 +74,8 @@ pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
 #[derive(Debug)]
 pub struct Queue {
     receive_fd: OwnedFd,
-    /// The port's ID if packets are received through a TAP that a kernel VXLAN device feeds; `None` if `receive_fd` is a UDP socket.
+    /// The port's ID if packets are received through a TAP that a kernel VXLAN device feeds; `None`
+    /// if `receive_fd` is a UDP socket.
     tap_port: Option<PortId>,
     buffers: ReceiveBuffers,
     local_addr: SocketAddr,
@@ -82,7 +86,8 @@ pub struct Queue {
     kernel_drops: u32,
 }
 
-/// Creates the underlay port from one worker's sockets, which may be new or inherited, and may receive through a TAP.
+/// Creates the underlay port from one worker's sockets, which may be new or inherited, and may
+/// receive through a TAP.
 pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
     Box::new(Queue::taken_over(id, sockets))
 }

@@ -74,8 +74,9 @@ impl OuterHeaders {
     }
 }
 
-/// Sets the lengths in outer headers that a tc program has restored. The kernel segments a kind of GSO packet that the TAP lacks, such as
-/// that of Accurate ECN, only afterwards, and copies those headers to every segment.
+/// Sets the lengths in outer headers that a tc program has restored. The kernel segments a kind of
+/// GSO packet that the TAP lacks, such as that of Accurate ECN, only afterwards, and copies those
+/// headers to every segment.
 #[inline]
 pub(super) fn correct_lengths(frame: &mut [u8]) -> Option<()> {
     let (ethernet, packet) = ethernet::Header::mut_from_prefix(frame).ok()?;
@@ -96,9 +97,11 @@ pub(super) fn correct_lengths(frame: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Prepends outer headers to a payload that was received at `local`. `None` if the headroom is too small or the payload too long.
+/// Prepends outer headers to a payload that was received at `local`. `None` if the headroom is too
+/// small or the payload too long.
 ///
-/// The MAC addresses are zero. The UDP checksum is zero as well, even for IPv6, to indicate that the kernel has already verified it.
+/// The MAC addresses are zero. The UDP checksum is zero as well, even for IPv6, to indicate that
+/// the kernel has already verified it.
 #[inline]
 pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Received) -> Option<()> {
     let udp_len = udp::HEADER_LEN + packet.len();

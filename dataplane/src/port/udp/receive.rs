@@ -1,11 +1,13 @@
 //! UDP receive path, with GRO.
 //!
-//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of up to 64 KiB. The message is scattered
-//! over buffers whose size is predicted from recent batches. While the prediction holds, each datagram lands in its own buffer and is never
-//! copied. Bytes beyond those buffers go into a large buffer and are copied from there. A batch of another size is copied once.
+//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of
+//! up to 64 KiB. The message is scattered over buffers whose size is predicted from recent batches.
+//! While the prediction holds, each datagram lands in its own buffer and is never copied. Bytes
+//! beyond those buffers go into a large buffer and are copied from there. A batch of another size
+//! is copied once.
 //!
-//! A caller that accepts whole batches gets the large buffer instead. Only one per-datagram buffer is then used, and only its bytes are
-//! copied.
+//! A caller that accepts whole batches gets the large buffer instead. Only one per-datagram buffer
+//! is then used, and only its bytes are copied.
 
 use std::io::IoSliceMut;
 use std::mem;
@@ -28,28 +30,35 @@ const MAX_IOVECS: usize = 256;
 
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
-/// The payload length that fits every small buffer, even with the largest headroom that cache colouring gives it.
+/// The payload length that fits every small buffer, even with the largest headroom that cache
+/// colouring gives it.
 const SMALL_CAPACITY: usize = 2752;
 
-/// The minimum datagram length that gets its own receive buffer. Shorter datagrams are cheap to copy instead.
+/// The minimum datagram length that gets its own receive buffer. Shorter datagrams are cheap to
+/// copy instead.
 const MIN_SCATTER_LEN: usize = 512;
 
-/// The buffers for the next recvmmsg(2) call, and the received GRO messages that have not been split into datagrams yet.
+/// The buffers for the next recvmmsg(2) call, and the received GRO messages that have not been
+/// split into datagrams yet.
 ///
-/// Each worker keeps these buffers allocated: 256 KiB for the predicted datagrams, and a large buffer per message, whose untouched pages
-/// take no memory.
+/// Each worker keeps these buffers allocated: 256 KiB for the predicted datagrams, and a large
+/// buffer per message, whose untouched pages take no memory.
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
     prediction: PredictedLayout,
-    /// The number of messages to request from recvmmsg(2). It grows while calls return as many as requested.
+    /// The number of messages to request from recvmmsg(2). It grows while calls return as many as
+    /// requested.
     request_limit: usize,
-    /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
+    /// The receive buffers for individual datagrams: `prediction.count` buffers of
+    /// `prediction.size` bytes per message.
     slots: Vec<Packet>,
-    /// One large buffer per message, for the bytes that exceed its per-datagram buffers. Those bytes keep their offset within the message.
+    /// One large buffer per message, for the bytes that exceed its per-datagram buffers. Those
+    /// bytes keep their offset within the message.
     large_buffers: Vec<Packet>,
     metadata: [Received; MAX_MESSAGES],
-    /// The number of messages in the last read, and how many of them have been split into datagrams.
+    /// The number of messages in the last read, and how many of them have been split into
+    /// datagrams.
     read_count: usize,
     split_count: usize,
     /// The byte offset of the next datagram in the message that is being split.
@@ -83,7 +92,8 @@ impl ReceiveBuffers {
         }
     }
 
-    /// Returns the next buffered datagram or GRO batch, without outer headers, and its metadata; or the reason why it was dropped.
+    /// Returns the next buffered datagram or GRO batch, without outer headers, and its metadata; or
+    /// the reason why it was dropped.
     #[inline]
     pub(super) fn next_packet(
         &mut self,
@@ -151,8 +161,8 @@ impl ReceiveBuffers {
         Ok(self.read_count)
     }
 
-    /// Whether the last read has emptied the socket. An error would also end a read early, but an unconnected socket without
-    /// `IP_RECVERR` gets none (`__udp4_lib_err`).
+    /// Whether the last read has emptied the socket. An error would also end a read early, but an
+    /// unconnected socket without `IP_RECVERR` gets none (`__udp4_lib_err`).
     pub(super) const fn was_short_read(&self) -> bool {
         self.was_short_read
     }
@@ -191,9 +201,9 @@ impl ReceiveBuffers {
         self.prediction = prediction;
     }
 
-    /// Allocates receive buffers for up to `messages` messages, and returns how many messages they suffice for. It leaves as many buffers
-    /// free in the pool as it holds, since each delivered buffer must be replaced. If memory is short, a message gets fewer buffers than
-    /// predicted.
+    /// Allocates receive buffers for up to `messages` messages, and returns how many messages they
+    /// suffice for. It leaves as many buffers free in the pool as it holds, since each delivered
+    /// buffer must be replaced. If memory is short, a message gets fewer buffers than predicted.
     fn reserve_buffers(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.large_buffers.len() < messages && pool.free().1 > self.large_buffers.len() {
             let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
@@ -211,7 +221,8 @@ impl ReceiveBuffers {
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
 
-    /// The index of the per-datagram buffer that holds exactly this byte range of a message, if there is one.
+    /// The index of the per-datagram buffer that holds exactly this byte range of a message, if
+    /// there is one.
     #[inline(always)]
     fn slot_for_range(&self, message: usize, range: &Range<usize>) -> Option<usize> {
         let PredictedLayout { size, count } = self.prediction;
@@ -224,7 +235,8 @@ impl ReceiveBuffers {
         (is_aligned && suits_slot).then_some(message * count + datagram_index)
     }
 
-    /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none is free, the datagram is dropped.
+    /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none
+    /// is free, the datagram is dropped.
     #[inline(always)]
     fn take_slot(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
         let new_slot = self.prediction.allocate_buffer(pool, self.port).ok_or(drops::NO_MEMORY)?;
@@ -234,8 +246,8 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// Takes the next message as one GRO batch, and replaces its large buffer. `None` if it is not a batch of long
-    /// datagrams, is partly split, or no large buffer is free.
+    /// Takes the next message as one GRO batch, and replaces its large buffer. `None` if it is not
+    /// a batch of long datagrams, is partly split, or no large buffer is free.
     fn take_batch(&mut self, message: &Received, pool: &mut Pool) -> Option<Packet> {
         let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment_size);
         if !is_batch || message.truncated || self.split_offset > 0 {
@@ -275,7 +287,8 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// A received message's bytes from `offset` to the end of the buffer that holds them; not empty if `offset` is inside the message.
+    /// A received message's bytes from `offset` to the end of the buffer that holds them; not empty
+    /// if `offset` is inside the message.
     fn bytes_from(&self, message: usize, offset: usize) -> &[u8] {
         let PredictedLayout { size, count } = self.prediction;
         let number = offset / size;
@@ -297,8 +310,9 @@ impl PredictedLayout {
         iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MAX_MESSAGES)
     }
 
-    /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers. The count decreases
-    /// by at most one per read, because long and short messages often alternate.
+    /// Predicts the datagram size and count of the next GRO batch from the last messages that
+    /// needed several buffers. The count decreases by at most one per read, because long and short
+    /// messages often alternate.
     fn predict_next(self, messages: &[Received]) -> Self {
         let mut prediction = self;
         let mut slot_count = 1;
@@ -345,7 +359,8 @@ mod tests {
     use super::*;
     use crate::test_packets::pool;
 
-    /// The prediction that follows `layout` after messages with these `(length, segment_size)` pairs.
+    /// The prediction that follows `layout` after messages with these `(length, segment_size)`
+    /// pairs.
     fn predict(layout: PredictedLayout, sizes: &[(usize, usize)]) -> PredictedLayout {
         let to_message =
             |&(len, segment_size)| Received { len, segment_size, ..Received::default() };

@@ -86,7 +86,8 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     if workers == 0 || sending == 0 {
         return Err(Error::None { workers, sending });
     }
-    // The first socket binds without `SO_REUSEPORT` to detect conflicts, and then enables it so that the other workers can bind.
+    // The first socket binds without `SO_REUSEPORT` to detect conflicts, and then enables it so
+    // that the other workers can bind.
     let first_socket = open_receiver(options, false)?;
     let reuseport_result = sockopt::set_socket_reuseport(&first_socket, true);
     reuseport_result.map_err(os_error(options, "SO_REUSEPORT"))?;
@@ -95,7 +96,8 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     receivers.map(|socket| with_senders(options, socket?)).collect()
 }
 
-/// Opens the transmit sockets of a worker. `receive_fd` is its receive socket, or a queue of the TAP that a kernel VXLAN device feeds.
+/// Opens the transmit sockets of a worker. `receive_fd` is its receive socket, or a queue of the
+/// TAP that a kernel VXLAN device feeds.
 pub fn with_senders(options: &Options, receive_fd: OwnedFd) -> Result<Sockets, Error> {
     let send_fds = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
     Ok(Sockets { local: SocketAddr::new(options.address, options.port), receive_fd, send_fds })
@@ -117,7 +119,8 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
     Ok(socket)
 }
 
-/// Opens a transmit socket with its own source port. A socket filter drops everything that the socket receives.
+/// Opens a transmit socket with its own source port. A socket filter drops everything that the
+/// socket receives.
 fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = udp_socket(options)?;
     let to_error = |step| os_error(options, step);

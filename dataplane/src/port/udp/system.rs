@@ -178,7 +178,8 @@ pub(super) fn drop_count(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     Ok(meminfo[SK_MEMINFO_VARS - 1])
 }
 
-/// The number of values that `SO_MEMINFO` returns. The last one is the drop count (`SK_MEMINFO_DROPS`, `linux/sock_diag.h`).
+/// The number of values that `SO_MEMINFO` returns. The last one is the drop count
+/// (`SK_MEMINFO_DROPS`, `linux/sock_diag.h`).
 const SK_MEMINFO_VARS: usize = 9;
 
 const _: () = assert!(size_of::<SockAddr>() == size_of::<libc::sockaddr_in6>());

@@ -1,9 +1,10 @@
 //! UDP transmit path, with GSO: datagrams of one flow and size are sent in place as one message,
 //! which the kernel or the device segments (`UDP_SEGMENT`).
 //!
-//! Flows arrive interleaved. A datagram joins the last message of its flow if it fits, and otherwise
-//! starts one. Messages are sent in the order in which they started, so a flow keeps its order. The
-//! datagrams of a [batch](super::Batch) are one slice of a message, and may span several messages.
+//! Flows arrive interleaved. A datagram joins the last message of its flow if it fits, and
+//! otherwise starts one. Messages are sent in the order in which they started, so a flow keeps its
+//! order. The datagrams of a [batch](super::Batch) are one slice of a message, and may span several
+//! messages.
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,12 +22,13 @@ use crate::port::mmsg::MAX_MESSAGES;
 /// The maximum number of payload slices in one batch of messages.
 const MAX_SLICES: usize = 256;
 
-/// The maximum number of datagrams per UDP GSO message. Newer kernels allow twice as many, but that would help only small datagrams,
-/// because of [`MAX_BATCH_BYTES`].
+/// The maximum number of datagrams per UDP GSO message. Newer kernels allow twice as many, but that
+/// would help only small datagrams, because of [`MAX_BATCH_BYTES`].
 const MAX_GSO_SEGMENTS: usize = 64;
 
-/// The maximum payload of one UDP GSO message: the IP length limit minus the headers. An encrypted 64 KiB GSO packet thus needs two
-/// messages. Lowering the container's `gso_max_segs` so that it needs only one changes throughput by less than 3 %.
+/// The maximum payload of one UDP GSO message: the IP length limit minus the headers. An encrypted
+/// 64 KiB GSO packet thus needs two messages. Lowering the container's `gso_max_segs` so that it
+/// needs only one changes throughput by less than 3 %.
 const MAX_BATCH_BYTES: usize = 65_000;
 
 /// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
@@ -38,7 +40,8 @@ pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
     /// The number of sockets that flows are spread over.
     flow_socket_count: usize,
-    /// The source port of an extra socket that is not used for flow spreading, and sends only the packets with that source port.
+    /// The source port of an extra socket that is not used for flow spreading, and sends only the
+    /// packets with that source port.
     fixed_port: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
     has_gso: bool,
@@ -176,7 +179,8 @@ struct PlannedMessage {
     /// The number of payload bytes that may still be added.
     bytes_left: usize,
     slice_count: usize,
-    /// The index of the message's first I/O slice in the array that holds the slices of all messages.
+    /// The index of the message's first I/O slice in the array that holds the slices of all
+    /// messages.
     first_slice: usize,
 }
 
@@ -185,8 +189,8 @@ impl<'a> SendPlan<'a> {
         self.messages.is_full() || self.slices.is_full()
     }
 
-    /// Adds as many datagrams from the start of `payloads` as fit to a message, and returns the remaining bytes. Each datagram has `size`
-    /// bytes. The plan must not be full.
+    /// Adds as many datagrams from the start of `payloads` as fit to a message, and returns the
+    /// remaining bytes. Each datagram has `size` bytes. The plan must not be full.
     #[inline(always)]
     fn add(
         &mut self,
@@ -225,7 +229,8 @@ impl<'a> SendPlan<'a> {
         rest
     }
 
-    /// Copies the payload slices into `payloads`, ordered so that those of each message are adjacent.
+    /// Copies the payload slices into `payloads`, ordered so that those of each message are
+    /// adjacent.
     fn group_slices(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
         let mut slice_end = 0;
         for message in &mut self.messages {
@@ -253,8 +258,8 @@ impl PlannedMessage {
             && traffic_class == self.outer_headers.traffic_class
     }
 
-    /// Adds as many datagrams of `size` bytes as fit the message and the `available` bytes, and returns their total length. A datagram that
-    /// is shorter than the first one ends the message.
+    /// Adds as many datagrams of `size` bytes as fit the message and the `available` bytes, and
+    /// returns their total length. A datagram that is shorter than the first one ends the message.
     #[inline(always)]
     fn add(&mut self, size: usize, available: usize) -> usize {
         let is_last = size < self.segment_len;

@@ -1,4 +1,5 @@
-//! Real programs behind a service with three replicas: nginx with wrk, and Redis with its benchmark client.
+//! Real programs behind a service with three replicas: nginx with wrk, and Redis with its benchmark
+//! client.
 
 mod deployment;
 mod programs;
@@ -19,8 +20,8 @@ pub(super) use programs::Service;
 use programs::{Program, RunningPrograms};
 
 const KERNEL_BASELINE: &str = "kernel, nftables DNAT";
-/// The number and length of warm-up time slices. heddle offloads a service only after thousands of connections. The slices are short,
-/// because wrk's requests time out while it is suspended.
+/// The number and length of warm-up time slices. heddle offloads a service only after thousands of
+/// connections. The slices are short, because wrk's requests time out while it is suspended.
 const WARM_UP_TURNS: usize = 25;
 const WARM_UP_TURN: Duration = Duration::from_millis(100);
 
@@ -29,7 +30,8 @@ pub(super) struct Workload {
     program: Program,
     /// Whether a busy-looping thread competes for every core during the measurement.
     has_cpu_load: bool,
-    /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's NIC.
+    /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's
+    /// NIC.
     has_underlay_offloads: bool,
     /// The target ratio of the encrypted overlay to the kernel's cleartext one.
     encrypted_target: Option<f64>,
@@ -91,7 +93,8 @@ struct Row {
     workload: &'static Workload,
 }
 
-/// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
+/// All rows, in the report's order. A single host has no underlay, and so no row with underlay
+/// offloads.
 fn all_rows() -> impl Iterator<Item = Row> {
     let rows = HostLayout::ALL.into_iter().flat_map(|layout| {
         WORKLOADS.iter().map(move |workload| {
@@ -102,7 +105,8 @@ fn all_rows() -> impl Iterator<Item = Row> {
     rows.filter(|row| row.layout != HostLayout::OneHost || !row.workload.has_underlay_offloads)
 }
 
-/// The names of the rows of the application benchmark `apps`, which [`Selection::rows`](super::Selection::rows) can select.
+/// The names of the rows of the application benchmark `apps`, which
+/// [`Selection::rows`](super::Selection::rows) can select.
 pub fn app_rows() -> impl Iterator<Item = String> {
     all_rows().map(|row| row.name)
 }
@@ -203,8 +207,8 @@ impl Workload {
     }
 }
 
-/// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are used because the scheduler treats them like
-/// processes, and they cannot outlive the benchmark.
+/// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are
+/// used because the scheduler treats them like processes, and they cannot outlive the benchmark.
 fn with_spinners<T>(has_cpu_load: bool, work: impl FnOnce() -> T) -> T {
     let spinner_count =
         if has_cpu_load { thread::available_parallelism().map_or(1, usize::from) } else { 0 };
@@ -212,7 +216,8 @@ fn with_spinners<T>(has_cpu_load: bool, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for _ in 0..spinner_count {
-            // Do not use `spin_loop`: a hypervisor would treat its PAUSE instruction as a reason to deschedule the vCPU.
+            // Do not use `spin_loop`: a hypervisor would treat its PAUSE instruction as a reason to
+            // deschedule the vCPU.
             scope.spawn(|| while !std::hint::black_box(&stop).load(Ordering::Relaxed) {});
         }
         work()

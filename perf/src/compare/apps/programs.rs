@@ -1,7 +1,8 @@
 //! Runs the servers and the client of a workload, in turns of a few milliseconds.
 //!
-//! wrk cannot run for less than a second. So a client runs for the whole row, is stopped between its turns, and its
-//! progress is read from the kernel's I/O accounting (proc_pid_io(5)), which costs the programs nothing.
+//! wrk cannot run for less than a second. So a client runs for the whole row, is stopped between
+//! its turns, and its progress is read from the kernel's I/O accounting (proc_pid_io(5)), which
+//! costs the programs nothing.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
@@ -20,10 +21,12 @@ use crate::lab::{Cancel, Error, Result, write_file};
 /// The ports of nginx and of Redis.
 pub(super) const SERVER_PORTS: [u16; 2] = [80, 6379];
 
-/// The unmeasured start of a client's time slice, in which it reads the responses that arrived while it was suspended.
+/// The unmeasured start of a client's time slice, in which it reads the responses that arrived
+/// while it was suspended.
 const WARM_UP_TIME: Duration = Duration::from_millis(10);
 
-/// How long a time slice waits for its first request: longer than the retransmission timeout of a SYN.
+/// How long a time slice waits for its first request: longer than the retransmission timeout of a
+/// SYN.
 const MAX_STALL: Duration = Duration::from_millis(1500);
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,7 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) enum Program {
     /// A page of 1 kB from nginx, on 32 persistent connections.
     KeepAlive,
-    /// A page of 1 kB from nginx with a new connection per request, and this many concurrent connections.
+    /// A page of 1 kB from nginx with a new connection per request, and this many concurrent
+    /// connections.
     NewConnections(u8),
     /// A file of 1 MB from nginx, on 8 persistent connections.
     LargeFiles,
@@ -49,7 +53,8 @@ pub(crate) struct Service<'a> {
     pub(crate) replicas: Vec<(&'a Container, IpAddr)>,
 }
 
-/// Running servers and their client, which is suspended between measurements. All are killed on drop.
+/// Running servers and their client, which is suspended between measurements. All are killed on
+/// drop.
 pub(super) struct RunningPrograms {
     program: Program,
     client: Daemon,
@@ -58,7 +63,8 @@ pub(super) struct RunningPrograms {
 
 /// The result of the measured part of one time slice of the client.
 pub(super) struct Sample {
-    /// The work done: gigabits transferred for [`Program::LargeFiles`], and otherwise the number of requests.
+    /// The work done: gigabits transferred for [`Program::LargeFiles`], and otherwise the number of
+    /// requests.
     pub(super) work_done: f64,
     pub(super) seconds: f64,
     /// The CPU time of the whole machine.
@@ -66,7 +72,8 @@ pub(super) struct Sample {
 }
 
 impl Program {
-    /// Fails with [`Error::Unavailable`] if the server, the client or the I/O accounting is missing.
+    /// Fails with [`Error::Unavailable`] if the server, the client or the I/O accounting is
+    /// missing.
     pub(super) fn check_installed(self) -> Result<()> {
         if fs::metadata("/proc/self/io").is_err() {
             return Err(Error::Unavailable("the kernel has no /proc/PID/io".to_owned()));
@@ -103,8 +110,8 @@ impl Program {
         Ok(nginx)
     }
 
-    /// Builds the load generator's command line. It is limited to an hour or 100 million requests, so that it ends if this process is
-    /// killed.
+    /// Builds the load generator's command line. It is limited to an hour or 100 million requests,
+    /// so that it ends if this process is killed.
     fn client_command(self, address: IpAddr) -> Command {
         let connections = match self {
             Self::KeepAlive => 32,
@@ -125,7 +132,8 @@ impl Program {
     }
 }
 
-/// The name of the Redis server executable. Debian's `redis-tools` has it under another name, without installing a system service.
+/// The name of the Redis server executable. Debian's `redis-tools` has it under another name,
+/// without installing a system service.
 fn redis_server() -> &'static str {
     let is_in_tools =
         require_program("redis-server").is_err() && require_program("redis-check-rdb").is_ok();
@@ -133,7 +141,8 @@ fn redis_server() -> &'static str {
 }
 
 impl RunningPrograms {
-    /// Starts the servers and the client, and suspends the client once its first requests have been served.
+    /// Starts the servers and the client, and suspends the client once its first requests have been
+    /// served.
     pub(super) fn start(lab: &Lab, program: Program, service: &Service<'_>) -> Result<Self> {
         let Service { client, address, replicas } = service;
         let mut servers = Vec::new();
@@ -169,7 +178,8 @@ impl RunningPrograms {
         let meter = Meter::start(None);
         let (work_before, started) = (self.total_work(), Instant::now());
         thread::sleep(time);
-        // Extend a measurement until a request completes: zero progress gives no ratio, and the whole stall should be counted.
+        // Extend a measurement until a request completes: zero progress gives no ratio, and the
+        // whole stall should be counted.
         while self.total_work() <= work_before && started.elapsed() < MAX_STALL {
             cancel.check()?;
             thread::sleep(POLL_INTERVAL);
@@ -197,7 +207,8 @@ impl RunningPrograms {
         wrk_failures(&self.client.output())
     }
 
-    /// Suspends the client, and waits for the responses in flight, which would otherwise slow the next measurement.
+    /// Suspends the client, and waits for the responses in flight, which would otherwise slow the
+    /// next measurement.
     fn pause(&self, cancel: &Cancel) -> Result<()> {
         set_paused(self.client.pid(), true);
         let (path, mut previous) = (format!("/proc/{}/net/dev", self.client.pid()), None);
@@ -208,7 +219,8 @@ impl RunningPrograms {
         cancel.check()
     }
 
-    /// The client's total requests or gigabits so far (see [`Sample::work_done`]). Each wrk request and each Redis reply is one write(2).
+    /// The client's total requests or gigabits so far (see [`Sample::work_done`]). Each wrk request
+    /// and each Redis reply is one write(2).
     fn total_work(&self) -> f64 {
         match self.program {
             Program::LargeFiles => io_counter(&self.client, "rchar: ") as f64 * 8e-9,
@@ -268,7 +280,8 @@ mod tests {
             let (mut load, _container, lab) = start(program);
             run_until_progress(&load, &lab);
             set_paused(load.client.pid(), false);
-            // Suspend the servers, so that the client sends no further request and its request count is final.
+            // Suspend the servers, so that the client sends no further request and its request
+            // count is final.
             load.servers.iter().for_each(|server| set_paused(server.pid(), true));
             let mut requests = 0.0;
             let mut is_count_stable =

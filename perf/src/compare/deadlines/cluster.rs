@@ -35,7 +35,8 @@ pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration> {
         rig.wait_until_shown(hosts.api(host), "services", &format!("\"is_up\":{is_up}"))
     };
     wait_for_health(1, true)?;
-    // `heddle show services` on a remote host reports a backend's health only while the backend is unhealthy.
+    // `heddle show services` on a remote host reports a backend's health only while the backend is
+    // unhealthy.
     rig.wait_until_shown(hosts.api(0), "services", "\"health\":null")?;
     drop(server);
     wait_for_health(1, false)?;

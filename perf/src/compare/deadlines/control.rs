@@ -32,7 +32,8 @@ const API_REQUESTS: [Request; 9] = [
     ("DELETE", "peers/new-%", ""),
 ];
 
-/// The given percentile of API request latency with many peers and remote endpoints, for the slowest kind of configuration change.
+/// The given percentile of API request latency with many peers and remote endpoints, for the
+/// slowest kind of configuration change.
 pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration> {
     let mut plan = overlay::two_host_plan("udp");
     plan.settings.more = large_overlay_toml(REMOTE_COUNT);
@@ -40,7 +41,8 @@ pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Durati
     slowest_request_time(hosts.api(0), &API_REQUESTS, percent, &mut || Ok(()))
 }
 
-/// Repeats each of these API requests, and returns the highest of their latency percentiles. `prepare` runs before each request's repeats.
+/// Repeats each of these API requests, and returns the highest of their latency percentiles.
+/// `prepare` runs before each request's repeats.
 pub(super) fn slowest_request_time(
     api: &Path,
     changes: &[Request],
@@ -57,7 +59,8 @@ pub(super) fn slowest_request_time(
     })
 }
 
-/// How long a Prometheus scrape blocks heddle's control thread with about 1,000 ports, according to heddle's own metric.
+/// How long a Prometheus scrape blocks heddle's control thread with about 1,000 ports, according to
+/// heddle's own metric.
 pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration> {
     let host =
         Host::start(rig, Port::Created(Kind::Tap), &large_network_toml("bridge", PORT_COUNT - 2))?;
@@ -71,7 +74,8 @@ pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration> {
     seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {metric}")))
 }
 
-/// The time from process start to the first forwarded packet, on a host that is a member of many networks.
+/// The time from process start to the first forwarded packet, on a host that is a member of many
+/// networks.
 pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration> {
     let network_toml = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);
@@ -83,7 +87,8 @@ pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration> {
     Ok(started.elapsed())
 }
 
-/// The time of the API request that publishes 30,000 ports of a container on a different port range.
+/// The time of the API request that publishes 30,000 ports of a container on a different port
+/// range.
 pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration> {
     const SERVICE_JSON: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["10000-39999:20000-49999"], "backends": [{"endpoint": "p0"}]}"#;

@@ -1,4 +1,5 @@
-//! Container run time on a heddle network and on Docker's bridge, and the driver's response times, with a private Docker Engine.
+//! Container run time on a heddle network and on Docker's bridge, and the driver's response times,
+//! with a private Docker Engine.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,8 @@ use crate::lab::lan::{self, Lan};
 use crate::lab::plugin_proxy::PluginProxy;
 use crate::lab::{Error, Result};
 
-/// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
+/// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's
+/// bridge; zero if it is faster.
 pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration> {
     let machine = start_with_heddle(
         &rig.lab,

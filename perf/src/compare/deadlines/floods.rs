@@ -1,5 +1,5 @@
-//! Measures what a container's flood costs its neighbour on a [server](crate::lab::server), without rate limits. The host has its default
-//! number of workers, so no more than cores.
+//! Measures what a container's flood costs its neighbour on a [server](crate::lab::server), without
+//! rate limits. The host has its default number of workers, so no more than cores.
 
 use std::thread;
 use std::time::Duration;
@@ -49,7 +49,8 @@ pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()
         series
     };
     let when_quiet = measure_all();
-    // A flood's backlog would delay the next one from the same container. That of broadcasts takes seconds, so they are last.
+    // A flood's backlog would delay the next one from the same container. That of broadcasts takes
+    // seconds, so they are last.
     for (flood, member) in Flood::ALL.iter().rev().zip(2..) {
         let when_flooded = flood.during(hosts.container(member).netns(), &targets, measure_all)?;
         for (quiet, flooded) in when_quiet.iter().zip(when_flooded) {

@@ -12,7 +12,8 @@ use crate::lab::network::{self, Kind};
 use crate::lab::peers::NETWORK;
 
 const PORT_KIND: Kind = Kind::VethByPacketSockets;
-/// UDP sockets per container. Each sends to every socket of the next container, so four containers have 44,100 flows.
+/// UDP sockets per container. Each sends to every socket of the next container, so four containers
+/// have 44,100 flows.
 const SOCKETS_PER_CONTAINER: u16 = 105;
 const SENDER_INDICES: [u8; 4] = [2, 3, 4, 5];
 const MIN_FLOWS: u64 = 40_000;
@@ -38,8 +39,8 @@ pub(super) const NETWORK_CHANGES: &[Request] = &[
     ("DELETE", "networks/n%", ""),
 ];
 
-/// The median latency of the slowest kind of API change, while the flow table holds 40,000 offloaded flows of other endpoints, and
-/// another network has 100,000 remote endpoints.
+/// The median latency of the slowest kind of API change, while the flow table holds 40,000
+/// offloaded flows of other endpoints, and another network has 100,000 remote endpoints.
 pub(super) fn config_change_time(rig: &Rig<'_>, requests: &[Request]) -> Result<Duration> {
     let (mut containers, mut tables) = (Vec::new(), large_overlay_toml(100_000));
     // Adding a network's first service, or the first published port, would affect all flows.

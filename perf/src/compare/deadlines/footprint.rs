@@ -7,7 +7,8 @@ use crate::lab::{Error, Result};
 
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
 pub(super) struct Memory {
-    /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its libraries count in full.
+    /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its
+    /// libraries count in full.
     pub(super) resident_mib: f64,
     /// The anonymous part of `resident_mib`.
     pub(super) anonymous_mib: f64,

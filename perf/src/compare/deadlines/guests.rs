@@ -1,4 +1,5 @@
-//! Traffic between two virtual machines, as a ratio to a Linux bridge with the same TAPs, and the outage of a migration.
+//! Traffic between two virtual machines, as a ratio to a Linux bridge with the same TAPs, and the
+//! outage of a migration.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
@@ -66,7 +67,8 @@ fn compare_with_bridge(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<(
     compare("round trips", &|pair| Ok(udp::round_trips(pair, 64, SLICE, cancel)?.received as f64))
 }
 
-/// The longer of two outages for a guest on the first host: another one leaves that host, and returns.
+/// The longer of two outages for a guest on the first host: another one leaves that host, and
+/// returns.
 fn migration_outage(rig: &Rig<'_>, fabric: Fabric) -> Result<Duration> {
     let lab = Lab::new(rig.lab.cancel().clone())?;
     let site = Site::start(&lab, rig.heddle, fabric, 2)?;

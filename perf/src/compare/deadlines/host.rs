@@ -25,14 +25,16 @@ pub(super) enum Port {
     Existing(&'static str),
 }
 
-/// The time from process start to the first packet: the best of five starts, after a crash or a stop.
+/// The time from process start to the first packet: the best of five starts, after a crash or a
+/// stop.
 pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration> {
     let mut host = Host::start(rig, port, "")?;
     let probes = host.start_probes(NETWORK.member_ips(1))?;
     max_time(STOP_METHODS, |shutdown| {
         percentile(0, 5, &mut |_| {
             host.stop_heddle(shutdown)?;
-            // Wait for the worst case: the container's kernel flushes its neighbour table once it detects the loss of carrier.
+            // Wait for the worst case: the container's kernel flushes its neighbour table once it
+            // detects the loss of carrier.
             rig.wait("the loss of the carrier", &mut || {
                 let link = host.testbed.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
                 Ok(port != Port::Created(Kind::Tap) || link.is_some_and(|link| !link.running))
@@ -51,12 +53,14 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration> {
     max_time(&mut host.switch, |switch| max_time(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
-/// Measures the time from heddle's readiness after a crash until a multicast stream is forwarded again.
+/// Measures the time from heddle's readiness after a crash until a multicast stream is forwarded
+/// again.
 pub(super) fn multicast_resume_time(rig: &Rig<'_>) -> Result<Duration> {
     Ok(crash_during_multicast(rig)?.2)
 }
 
-/// The longest gap in a multicast stream after a crash, until heddle has relearned the group's members.
+/// The longest gap in a multicast stream after a crash, until heddle has relearned the group's
+/// members.
 pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration> {
     let (host, probes, _) = crash_during_multicast(rig)?;
     let resumed_at = Instant::now();
@@ -77,7 +81,8 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
     Ok((host, probes, recovery_time))
 }
 
-/// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle starts, reloads, crashes and stops.
+/// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle
+/// starts, reloads, crashes and stops.
 pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;
@@ -117,7 +122,8 @@ pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration> {
     Ok(median_rtt(host.testbed.pair(false))?.saturating_sub(median_rtt(baseline.pair(false))?) / 2)
 }
 
-/// Measures how long a gateway takes to reset a TCP connection to a closed port, right after a UDP flood at another network's gateway.
+/// Measures how long a gateway takes to reset a TCP connection to a closed port, right after a UDP
+/// flood at another network's gateway.
 pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration> {
     let other_network = Network { name: "other", subnet_id: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
@@ -142,7 +148,8 @@ pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Durati
     })
 }
 
-/// Measures the time from the reappearance of a port's missing device until a ping through it is answered.
+/// Measures the time from the reappearance of a port's missing device until a ping through it is
+/// answered.
 pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration> {
     let host = Host::start(rig, Port::Existing(io), "")?;
     host.host.run("ip", "link set near1 name renamed")?;
@@ -161,7 +168,8 @@ pub(super) struct Host<'a> {
 }
 
 impl<'a> Host<'a> {
-    /// Starts heddle with `extra_config` at the end of its configuration, and waits until it forwards.
+    /// Starts heddle with `extra_config` at the end of its configuration, and waits until it
+    /// forwards.
     pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self> {
         let mut host = Self::new(rig)?;
         let ports = [host.prepare_port(port, 0)?, host.prepare_port(port, 1)?].concat();

@@ -32,7 +32,8 @@ use crate::lab::{Error, Result};
 use host::Port::{Created, Existing};
 use rig::Rig;
 
-/// One measurement: its group (as named on the command line), its workload name, its target in milliseconds, and its function.
+/// One measurement: its group (as named on the command line), its workload name, its target in
+/// milliseconds, and its function.
 type Measurement = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration>);
 
 #[rustfmt::skip]
@@ -87,7 +88,8 @@ const MEASUREMENTS: &[Measurement] = &[
     ("generator", "delay of a replay's last frame", 100, generator::replay_delay),
 ];
 
-/// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats, measuring function).
+/// A scenario whose measurements share a slow set-up: (group name, maximum number of repeats,
+/// measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
 const SCENARIOS: [Scenario; 8] = [

@@ -1,4 +1,5 @@
-//! Measures restart, upgrade and reconfiguration times on an overlay network between statically configured hosts.
+//! Measures restart, upgrade and reconfiguration times on an overlay network between statically
+//! configured hosts.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -11,8 +12,9 @@ use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Underlay};
 use crate::lab::{Error, Result};
 
-/// Measures the time from heddle's readiness until the overlay forwards again. Returns the worst of three restarts: after a crash, after a
-/// clean stop, and after a crash with a changed underlay MAC address.
+/// Measures the time from heddle's readiness until the overlay forwards again. Returns the worst of
+/// three restarts: after a crash, after a clean stop, and after a crash with a changed underlay MAC
+/// address.
 pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan(io))?;
     let probes = start_probes(rig, &hosts)?;
@@ -29,7 +31,8 @@ pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     })
 }
 
-/// Measures the time from process start until encrypted traffic flows again: the worse of a restart after SIGKILL and after SIGTERM.
+/// Measures the time from process start until encrypted traffic flows again: the worse of a restart
+/// after SIGKILL and after SIGTERM.
 pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts =
         start(rig, Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") })?;
@@ -41,7 +44,8 @@ pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration> {
     })
 }
 
-/// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
+/// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and
+/// starts.
 pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan("af_xdp"))?;
     let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
@@ -75,7 +79,8 @@ pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     max_time(api_sockets.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
 }
 
-/// The time from the reload that moves a container to another host until containers on all hosts reach it.
+/// The time from the reload that moves a container to another host until containers on all hosts
+/// reach it.
 pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration> {
     let mut hosts = start(rig, two_host_plan("udp").host(HostKind::Heddle, 2))?;
     max_time([1, 0], |host| {
@@ -84,7 +89,8 @@ pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration> {
     })
 }
 
-/// The time from the reload that changes a host's address until the containers reach each other again.
+/// The time from the reload that changes a host's address until the containers reach each other
+/// again.
 pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut plan = two_host_plan(io);
     let mut hosts = start(rig, plan.clone())?;
@@ -97,7 +103,8 @@ pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     Ok(reload_time + time_to_reach(rig, &hosts, 0, 1)?)
 }
 
-/// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
+/// The time from restoring the underlay's IP address to the first packet, whether or not heddle had
+/// noticed its removal.
 pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration> {
     let mut plan = two_host_plan(io);
     plan.settings.finds_address = true;
@@ -113,7 +120,8 @@ pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration>
     })
 }
 
-/// Measures the longest traffic gap while the underlay changes to AF_XDP (when the first port is published) and back (when it is removed).
+/// Measures the longest traffic gap while the underlay changes to AF_XDP (when the first port is
+/// published) and back (when it is removed).
 pub(super) fn port_publishing_gap(
     rig: &Rig<'_>,
     encryption: Option<Encryption>,
@@ -155,7 +163,8 @@ pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration> {
     Ok(started.elapsed() / REKEY_COUNT)
 }
 
-/// A topology of two heddle hosts whose containers use TAP devices, so that no flow is offloaded to the kernel.
+/// A topology of two heddle hosts whose containers use TAP devices, so that no flow is offloaded to
+/// the kernel.
 pub(super) fn two_host_plan(io: &str) -> Plan {
     let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
     plan.settings.underlay = format!("io = \"{io}\"\n");
@@ -179,7 +188,8 @@ fn time_to_reach(rig: &Rig<'_>, hosts: &Topology, from: usize, to: usize) -> Res
     Family::BOTH.into_iter().map(|family| rig.time_to_reach(&hosts.pair(from, to, family))).sum()
 }
 
-/// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.
+/// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse
+/// direction.
 fn start_probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3]> {
     let start = |from: usize, family| Probe::start(rig, &hosts.pair(from, 1 - from, family));
     Ok([start(0, Family::V4)?, start(0, Family::V6)?, start(1, Family::V4)?])

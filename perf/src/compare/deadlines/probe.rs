@@ -31,13 +31,15 @@ struct Record {
 }
 
 impl Probe {
-    /// Starts a flow to the pair's address, which may be a multicast group, and waits for its first arrival.
+    /// Starts a flow to the pair's address, which may be a multicast group, and waits for its first
+    /// arrival.
     pub(super) fn start(rig: &Rig<'_>, pair: &Pair<'_>) -> Result<Self> {
         let (client, server, address) = open_sockets(pair)?;
         Self::spawn(rig, client, server, address, vec![0])
     }
 
-    /// Starts a flow of queries for the one-label `name` to a DNS server. Their responses are the arrivals.
+    /// Starts a flow of queries for the one-label `name` to a DNS server. Their responses are the
+    /// arrivals.
     pub(super) fn dns(rig: &Rig<'_>, netns: &Netns, server: IpAddr, name: &str) -> Result<Self> {
         // The header and the question of RFC 1035, 4.1: recursion desired, type A, class IN.
         let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -91,14 +93,16 @@ impl Probe {
         Ok(missing())
     }
 
-    /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment` to its arrival.
+    /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment`
+    /// to its arrival.
     pub(super) fn time_to_arrival(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration> {
         rig.wait("a datagram", &mut || Ok(self.record().arrivals.last() > Some(&moment)))?;
         let arrivals = &self.record().arrivals;
         Ok(arrivals[arrivals.partition_point(|time| *time <= moment)] - moment)
     }
 
-    /// The longest gap between two received datagrams since the time `since`. Waits for one more datagram, so that an ongoing gap counts.
+    /// The longest gap between two received datagrams since the time `since`. Waits for one more
+    /// datagram, so that an ongoing gap counts.
     pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration> {
         self.time_to_arrival(rig, Instant::now())?;
         let arrivals = &self.record().arrivals;

@@ -12,7 +12,8 @@ use crate::lab::traffic::http;
 
 /// The time between two requests to one server.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
-/// The request timeout. It is shorter than TCP's first SYN retransmission, so a lost SYN is a failure.
+/// The request timeout. It is shorter than TCP's first SYN retransmission, so a lost SYN is a
+/// failure.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(900);
 
 /// A completed request, with wall-clock times as in Docker's events.

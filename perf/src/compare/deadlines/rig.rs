@@ -1,4 +1,5 @@
-//! The test environment of one deadline measurement, and helper functions that all measurements use.
+//! The test environment of one deadline measurement, and helper functions that all measurements
+//! use.
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,7 +42,8 @@ impl Rig<'_> {
         self.lab.cancel().poll(event, Duration::from_millis(2), TIMEOUT, condition)
     }
 
-    /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
+    /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly
+    /// condition.
     pub(super) fn wait_long(&self, event: &str, condition: &mut Condition<'_>) -> Result<Duration> {
         self.lab.cancel().poll(event, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }
@@ -88,7 +90,8 @@ pub(super) fn max_time<T>(
     cases.into_iter().try_fold(Duration::ZERO, |longest, case| Ok(longest.max(measure(case)?)))
 }
 
-/// Calls `measure` with each index from 0 to `count - 1`, and returns a percentile of the resulting times.
+/// Calls `measure` with each index from 0 to `count - 1`, and returns a percentile of the resulting
+/// times.
 pub(super) fn percentile(
     percent: usize,
     count: usize,

@@ -1,5 +1,5 @@
-//! A hundred heddle processes with default settings, three of them managers. Each has a container in
-//! one encrypted network, which is a backend of a service with a published port.
+//! A hundred heddle processes with default settings, three of them managers. Each has a container
+//! in one encrypted network, which is a backend of a service with a published port.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -117,7 +117,8 @@ impl LargeCluster<'_> {
         Ok(())
     }
 
-    /// Creates one more container, and measures the time until it has received a UDP reply from every other container.
+    /// Creates one more container, and measures the time until it has received a UDP reply from
+    /// every other container.
     fn time_attach(&self, number: usize, peers: &[Endpoint]) -> Result<Duration> {
         let (started, host) = (Instant::now(), number * (peers.len() - 1) / (NEW_CONTAINERS - 1));
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
@@ -141,7 +142,8 @@ impl LargeCluster<'_> {
 
     fn add_container(&self, host: usize, name: &str) -> Result<Endpoint> {
         let container = self.rig.lab.container(name)?;
-        // Disable IPv6, as Docker does on an IPv4-only network. Otherwise router solicitations would be flooded to all hosts.
+        // Disable IPv6, as Docker does on an IPv4-only network. Otherwise router solicitations
+        // would be flooded to all hosts.
         container.disable_ipv6()?;
         let address = self.cluster.attach(host, &container, "web")?;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, ECHO_PORT));

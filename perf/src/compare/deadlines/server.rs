@@ -1,4 +1,5 @@
-//! Measures changes on a [server](crate::lab::server) against an empty host, and reordering on its card against the kernel's.
+//! Measures changes on a [server](crate::lab::server) against an empty host, and reordering on its
+//! card against the kernel's.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -73,7 +74,8 @@ pub(super) fn start_host(
     plan.encryption = encryption;
     plan.settings.host = settings.to_owned();
     let hosts = Topology::start(&rig.lab, rig.heddle, plan)?;
-    // New containers all solicit routers at the same moments, and each solicitation is flooded. Older ones do that once an hour.
+    // New containers all solicit routers at the same moments, and each solicitation is flooded.
+    // Older ones do that once an hour.
     let solicitations = format!("ipv6/conf/{DEVICE}/router_solicitations");
     (0..containers)
         .try_for_each(|member| hosts.container(member).set_sysctl(&solicitations, "0"))?;

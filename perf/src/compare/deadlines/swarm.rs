@@ -1,5 +1,5 @@
-//! Failover times of a Docker swarm with three managers and a worker, in which a host of each role fails in turn. An external client sends
-//! requests to the published port of every node.
+//! Failover times of a Docker swarm with three managers and a worker, in which a host of each role
+//! fails in turn. An external client sends requests to the published port of every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,7 +22,8 @@ const WORKER_INDEX: usize = 3;
 /// The delay between a node's failure and the service update that starts new tasks.
 const UPDATE_DELAY: Duration = Duration::from_secs(6);
 
-/// The command that creates the test service: one task per node, which replies with its ID and finishes its requests when stopped.
+/// The command that creates the test service: one task per node, which replies with its ID and
+/// finishes its requests when stopped.
 const CREATE_SERVICE: &str = "docker service create --detach --no-resolve-image --name front --mode global \
     --network web --publish 8080:80 --hostname '{{.Task.ID}}' --update-parallelism 0 \
     --update-order start-first --update-failure-action continue --update-monitor 1s \
@@ -79,8 +80,9 @@ impl<'a> Swarm<'a> {
         manager.run(CREATE_SERVICE).map(|_| swarm)
     }
 
-    /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time until the last failed request started, and
-    /// the longest time from a task's readiness to its first response through a node.
+    /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time
+    /// until the last failed request started, and the longest time from a task's readiness to its
+    /// first response through a node.
     fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2]> {
         let survivors: Vec<_> = (0..NODE_COUNT).filter(|node| *node != victim).collect();
         let failed_at = SystemTime::now();
@@ -115,10 +117,12 @@ impl<'a> Swarm<'a> {
         Ok([failure_time.unwrap_or_default(), task_delay])
     }
 
-    /// Waits until a task on `node` becomes healthy after `since`. Returns the task's ID and the time at which it became healthy.
+    /// Waits until a task on `node` becomes healthy after `since`. Returns the task's ID and the
+    /// time at which it became healthy.
     fn next_ready_task(&self, node: usize, since: SystemTime) -> Result<(String, SystemTime)> {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        // `head` returns after the first event. `docker events` then exits at its next write, or when its engine stops.
+        // `head` returns after the first event. `docker events` then exits at its next write, or
+        // when its engine stops.
         let event_query = format!(
             "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
              --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"
@@ -131,7 +135,8 @@ impl<'a> Swarm<'a> {
         Ok((task.to_owned(), UNIX_EPOCH + Duration::from_nanos(ns)))
     }
 
-    /// The node indices of the Raft leaders of heddle's cluster and of the swarm. Initially both are node 0.
+    /// The node indices of the Raft leaders of heddle's cluster and of the swarm. Initially both
+    /// are node 0.
     fn leaders(&self) -> Result<[usize; 2]> {
         let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
         let leader_name =
@@ -166,7 +171,8 @@ impl<'a> Swarm<'a> {
         })
     }
 
-    /// Waits until each node runs exactly one current task, and every task answers requests through every node's published port.
+    /// Waits until each node runs exactly one current task, and every task answers requests through
+    /// every node's published port.
     fn wait_until_healthy(&self, requests: &Requests) -> Result<()> {
         self.wait_for_members()?;
         let task_query = "timeout 5 docker service ps --no-trunc --filter desired-state=running \

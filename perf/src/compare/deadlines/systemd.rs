@@ -1,4 +1,5 @@
-//! Measures what a crash, a restart and an upgrade cost on a large host whose heddle runs under systemd, with the packaged unit.
+//! Measures what a crash, a restart and an upgrade cost on a large host whose heddle runs under
+//! systemd, with the packaged unit.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -21,7 +22,8 @@ const QUICK_LONG_STOP: Duration = Duration::from_secs(40);
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 5;
 const PAUSE_TARGET_MS: f64 = 300.0;
-/// The time between events. A round then takes over 3 s, so that the unit restarts heddle at once after each crash.
+/// The time between events. A round then takes over 3 s, so that the unit restarts heddle at once
+/// after each crash.
 const EVENT_INTERVAL: Duration = Duration::from_millis(1100);
 const EMBEDDED_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
@@ -48,8 +50,8 @@ pub(super) fn measure(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()
     Ok(())
 }
 
-/// Counts the established connections that do not carry traffic throughout a long stop and the next start. Each container is an end
-/// of one: to another container, or to the peer's.
+/// Counts the established connections that do not carry traffic throughout a long stop and the next
+/// start. Each container is an end of one: to another container, or to the peer's.
 pub(super) fn measure_long_stop(rig: &Rig<'_>, results: &mut Results<'_, '_>) -> Result<()> {
     Systemd::require()?;
     let host = LargeHost::start(rig, "stopped", None)?;
@@ -98,7 +100,8 @@ impl<'a> LargeHost<'a> {
     fn start(rig: &'a Rig<'a>, name: &str, encryption: Option<Encryption>) -> Result<Self> {
         let mut hosts = start_host(rig, name, CONTAINERS, WORKERS_TOML, encryption)?;
         hosts.take(0).map_or(Ok(()), Switch::stop)?;
-        // The probes' container gets a rate limit, because its flows would otherwise be offloaded and have no pause.
+        // The probes' container gets a rate limit, because its flows would otherwise be offloaded
+        // and have no pause.
         let port = format!("name = \"{}\"\n", hosts.container(0).name());
         let limited_port = format!("{port}limits = {{ rate = \"10Gbps\" }}\n");
         let configuration = hosts.configuration(0).replace(&port, &limited_port);

@@ -120,7 +120,8 @@ fn median_lookup_time(name_server: &UdpSocket, serial: &mut u16) -> io::Result<D
         let started = Instant::now();
         client.send_to(query.as_bytes(), "127.0.0.11:53")?;
         let (_, resolver) = name_server.recv_from(&mut buffer)?;
-        // The ID, the header of a response, the question, and an A record for its name (RFC 1035, 4.1).
+        // The ID, the header of a response, the question, and an A record for its name (RFC 1035,
+        // 4.1).
         let response = [
             &buffer[..2],
             b"\x81\x80\0\x01\0\x01\0\0\0\0",

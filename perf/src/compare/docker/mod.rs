@@ -1,4 +1,5 @@
-//! heddle against Docker's own drivers: the same Compose or stack file under a real engine, with only the driver changed.
+//! heddle against Docker's own drivers: the same Compose or stack file under a real engine, with
+//! only the driver changed.
 
 pub(super) mod firewall;
 mod project;

@@ -1,4 +1,5 @@
-//! Packet rates through one worker, between two veths: at full load, without loss, and by the time that the worker needs per packet.
+//! Packet rates through one worker, between two veths: at full load, without loss, and by the time
+//! that the worker needs per packet.
 
 mod switches;
 mod system;
@@ -20,12 +21,14 @@ const ROUNDS_PER_SEARCH: usize = 3;
 /// What the generator sends, and what the sink can verify.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Traffic {
-    /// UDP to the second container. The sending veth segments it, because its peer has an XDP program.
+    /// UDP to the second container. The sending veth segments it, because its peer has an XDP
+    /// program.
     Direct,
     /// The same, sent frame by frame, because a packet socket would receive GSO packets whole.
     SingleFrames,
     ToService,
-    /// UDP to an endpoint behind the second container, which stands for a peer. The sink only counts.
+    /// UDP to an endpoint behind the second container, which stands for a peer. The sink only
+    /// counts.
     Tunnelled,
 }
 

@@ -30,7 +30,8 @@ const LOCAL_VTEP: &str = "192.0.2.1";
 const PEER_VTEP: &str = "192.0.2.2";
 const REMOTE_MAC: MacAddr = MacAddr([2, 0x42, 10, 200, NETWORK.subnet_id, 3]);
 
-/// The addresses that the generator sends to. A ping finds the MAC address, and lets the switch learn it.
+/// The addresses that the generator sends to. A ping finds the MAC address, and lets the switch
+/// learn it.
 pub(super) fn resolve_destination(testbed: &Testbed<'_>, traffic: Traffic) -> Result<AddressRange> {
     const TIMEOUT: Duration = Duration::from_secs(30);
     let address = match traffic {
@@ -159,7 +160,8 @@ pub(super) fn vpp_vxlan(testbed: &Testbed<'_>) -> ConnectResult {
     Ok(Box::new(vpp))
 }
 
-/// Starts VPP with the first container in bridge domain 1. `commands` configure the second container's interface.
+/// Starts VPP with the first container in bridge domain 1. `commands` configure the second
+/// container's interface.
 fn start_vpp(testbed: &Testbed<'_>, kind: Kind, commands: &str) -> Result<Vpp> {
     Vpp::check_installed()?;
     let host = host_with_veths(testbed)?;
@@ -179,7 +181,8 @@ fn start_vpp(testbed: &Testbed<'_>, kind: Kind, commands: &str) -> Result<Vpp> {
     Ok(vpp)
 }
 
-/// The userspace datapath routes tunnel packets through a second bridge, which has the underlay's address.
+/// The userspace datapath routes tunnel packets through a second bridge, which has the underlay's
+/// address.
 pub(super) fn ovs_vxlan(testbed: &Testbed<'_>) -> ConnectResult {
     let host = host_with_veths(testbed)?;
     let ovs = ovs::start_pinned(testbed, &host, ovs::Interface::AfXdp)?;

@@ -33,8 +33,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(5);
 const DRAINS: usize = 5;
 /// A switch that loses less at full load could forward more than the generator sends.
 const MIN_OVERLOAD: f64 = 0.02;
-/// The share of their cores that the generator and the switch must have in the median round. With two cores, they also run every other
-/// thread of the machine.
+/// The share of their cores that the generator and the switch must have in the median round. With
+/// two cores, they also run every other thread of the machine.
 const MIN_SHARE: f64 = 0.9;
 
 pub(super) struct System<'a> {
@@ -127,7 +127,8 @@ impl<'a> System<'a> {
         context.cancel.check()
     }
 
-    /// The forwarding thread's time per packet, with its rings and system calls. `None` if the switch has no such thread, or a short queue.
+    /// The forwarding thread's time per packet, with its rings and system calls. `None` if the
+    /// switch has no such thread, or a short queue.
     fn busy_time(&mut self) -> Result<Option<f64>> {
         let Some(worker) = self.connection.worker() else { return Ok(None) };
         let mut times = Vec::new();
@@ -163,7 +164,8 @@ impl<'a> System<'a> {
     }
 }
 
-/// The zero-loss and 0.5 %-loss rates in frames per second (RFC 9971); zero if even the minimum load loses more.
+/// The zero-loss and 0.5 %-loss rates in frames per second (RFC 9971); zero if even the minimum
+/// load loses more.
 fn search_rates(
     context: &Comparison<'_>,
     trials: &mut Trials<'_>,

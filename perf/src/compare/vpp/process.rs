@@ -43,7 +43,8 @@ impl VppPipeline {
         Ok(vpp)
     }
 
-    /// Sends packets of the stream that was added last, and returns VPP's cycles per packet. Fails unless VPP transmits all of them.
+    /// Sends packets of the stream that was added last, and returns VPP's cycles per packet. Fails
+    /// unless VPP transmits all of them.
     pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
         set_paused(self.process.pid(), false);
         // Send a shorter, unmeasured round first to warm the CPU caches.

@@ -24,7 +24,8 @@ impl Runtime {
     }
 }
 
-/// Parses a line of `show runtime` into the graph node's name, packets and cycles per packet. The state column may have several words.
+/// Parses a line of `show runtime` into the graph node's name, packets and cycles per packet. The
+/// state column may have several words.
 fn parse_node_line(line: &str) -> Option<(&str, u64, f64)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [name, _, .., _calls, packets, _suspends, cycles, _per_call] = words[..] else {

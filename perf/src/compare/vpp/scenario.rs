@@ -17,7 +17,8 @@ pub(super) struct Scenario {
     pub(super) plugin: Option<&'static str>,
     /// CLI commands, one per line.
     pub(super) commands: String,
-    /// The packet streams. Each is sent once to create state in VPP, and the last one is then measured.
+    /// The packet streams. Each is sent once to create state in VPP, and the last one is then
+    /// measured.
     pub(super) streams: Vec<Stream>,
 }
 
@@ -94,7 +95,8 @@ fn tunnel_commands(is_encrypted: bool) -> String {
     )
 }
 
-/// The VPP CLI commands that configure NAT load balancing for the service. VPP requires at least two backends in such a mapping.
+/// The VPP CLI commands that configure NAT load balancing for the service. VPP requires at least
+/// two backends in such a mapping.
 fn nat_commands() -> String {
     let ((vip, port), target, mac) = (clients::VIP, clients::BACKEND_PORT, workload::mac(1));
     let [first, second] = [1, 2].map(workload::ipv4);
@@ -109,11 +111,13 @@ fn nat_commands() -> String {
     )
 }
 
-/// Builds the VPP packet stream with the frames of `workload` for `network`, encapsulated if they come from a peer.
+/// Builds the VPP packet stream with the frames of `workload` for `network`, encapsulated if they
+/// come from a peer.
 fn workload_stream(workload: &Workload, network: Network, interface: u16) -> Result<Stream, Error> {
     let (workload, port) = (Workload { network, ..*workload }, PortId(interface));
     let mut traffic = Traffic::new(&workload, 0);
-    // A replayed capture repeats its ESP sequence numbers, which a receiver with ESN would interpret as a wrap-around.
+    // A replayed capture repeats its ESP sequence numbers, which a receiver with ESN would
+    // interpret as a wrap-around.
     let peer = PeerEncapsulator::new(network, 0).map(PeerEncapsulator::without_esn);
     let pools = Arena::create(Geometry { owners: 1, small: 1, runs: 1 });
     let mut pool = pools.map_err(pipeline::Error::from)?.remove(0);
@@ -150,8 +154,8 @@ fn client_stream(count: u32) -> Stream {
     Stream { interface: 0, frames: (0..frame_count(count)).map(client_frame).collect() }
 }
 
-/// The length of a stream: enough frames to hit most table entries, and too many for a branch predictor to
-/// learn.
+/// The length of a stream: enough frames to hit most table entries, and too many for a branch
+/// predictor to learn.
 fn frame_count(entries: u32) -> u32 {
     (64 * entries).next_power_of_two().clamp(256, 1 << 18)
 }

@@ -1,4 +1,5 @@
-//! A stand-in for a virtual machine: a network namespace is its kernel, and a thread that copies frames between two TAPs is its hypervisor.
+//! A stand-in for a virtual machine: a network namespace is its kernel, and a thread that copies
+//! frames between two TAPs is its hypervisor.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
@@ -108,7 +109,8 @@ impl StandIn {
     }
 }
 
-/// Copies frames between the guest's card and the host's TAP, until `stop` is closed or a device is removed.
+/// Copies frames between the guest's card and the host's TAP, until `stop` is closed or a device is
+/// removed.
 fn relay([card, tap]: &[Tap; 2], stop: &PipeReader) {
     let mut paths = Vec::from_iter(tap.0.iter().map(|queue| (queue, &card.0[0])));
     paths.push((&card.0[0], &tap.0[tap.0.len() - 1]));

@@ -29,8 +29,8 @@ pub struct Plan {
     pub port: u16,
     /// The source of keys, if traffic between heddle hosts is encrypted.
     pub encryption: Option<Encryption>,
-    /// Whether heddle hosts have a second, always unencrypted network. It has one container for each of the
-    /// first network's: `open-1`, `open-2`.
+    /// Whether heddle hosts have a second, always unencrypted network. It has one container for
+    /// each of the first network's: `open-1`, `open-2`.
     pub has_open: bool,
     /// Extra TOML for the configuration file of every heddle host.
     pub settings: Settings,
@@ -54,7 +54,8 @@ pub struct Settings {
 /// The source of the ESP keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Encryption {
-    /// Keys are negotiated between the hosts, which authenticate each other by certificate fingerprint.
+    /// Keys are negotiated between the hosts, which authenticate each other by certificate
+    /// fingerprint.
     Agreed,
     /// Static keys in files in the lab's directory.
     Given,

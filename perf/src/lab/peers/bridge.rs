@@ -1,4 +1,5 @@
-//! Baselines: the Linux bridge, plain, with BIG TCP and with Docker's netfilter rules, and a bare veth.
+//! Baselines: the Linux bridge, plain, with BIG TCP and with Docker's netfilter rules, and a bare
+//! veth.
 
 use super::{ConnectResult, Connection, MTU, NETWORK, Subject, Testbed};
 use crate::lab::bridge::{self, BRIDGE, Member};
@@ -48,7 +49,8 @@ pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> ConnectResult {
     Ok(Box::new(KernelConnection))
 }
 
-/// Turns on `br_netfilter`, and adds the forward filter and the masquerading that Docker has for a bridge.
+/// Turns on `br_netfilter`, and adds the forward filter and the masquerading that Docker has for a
+/// bridge.
 pub(crate) fn add_docker_rules(host: &Container) -> Result<()> {
     if !bridge::has_netfilter() {
         return Err(Error::Unavailable("the module `br_netfilter` is not loaded".to_owned()));

@@ -95,7 +95,8 @@ pub(crate) struct Instance {
 }
 
 impl Heddle {
-    /// Starts heddle for both containers of a testbed, with `extra` appended to the configuration, and waits for their devices.
+    /// Starts heddle for both containers of a testbed, with `extra` appended to the configuration,
+    /// and waits for their devices.
     pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
         let toml = bridge_toml(testbed, self.kind) + extra;
@@ -109,7 +110,8 @@ fn bridge_toml(testbed: &Testbed<'_>, kind: Kind) -> String {
 }
 
 impl Instance {
-    /// Starts heddle with `text` appended to the `[host]` table of its configuration. Does not wait for devices.
+    /// Starts heddle with `text` appended to the `[host]` table of its configuration. Does not wait
+    /// for devices.
     pub(crate) fn spawn(
         testbed: &Testbed<'_>,
         host: Container,

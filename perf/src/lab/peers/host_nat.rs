@@ -25,9 +25,11 @@ pub(crate) enum Direction {
 /// The implementation that connects the container to its host and performs NAT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Driver {
-    /// heddle creates the veth, and leaves moving and configuring it to the container engine, as with Docker.
+    /// heddle creates the veth, and leaves moving and configuring it to the container engine, as
+    /// with Docker.
     Handover,
-    /// heddle creates and configures the container's device, as with CNI. With published ports, it also adds a source route.
+    /// heddle creates and configures the container's device, as with CNI. With published ports, it
+    /// also adds a source route.
     Heddle(Variant),
     Bridge,
 }
@@ -62,8 +64,8 @@ pub(crate) fn connect(
     NatConnection::when_ready(testbed, address, Vec::new(), heddle)
 }
 
-/// Builds heddle's configuration, with the service that `docker run -p` would create. It names an underlay and avoids port ranges, so that
-/// heddle's first release can be benchmarked with it too.
+/// Builds heddle's configuration, with the service that `docker run -p` would create. It names an
+/// underlay and avoids port ranges, so that heddle's first release can be benchmarked with it too.
 fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut toml = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
@@ -81,7 +83,8 @@ fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> Str
     toml
 }
 
-/// Starts heddle, then moves the device into the container and configures it, as Docker Engine would.
+/// Starts heddle, then moves the device into the container and configures it, as Docker Engine
+/// would.
 fn start_with_handover(
     testbed: &Testbed<'_>,
     host: Container,
@@ -122,7 +125,8 @@ fn start_bridge(testbed: &Testbed<'_>, host: &Container, container: &Container) 
     ))
 }
 
-/// The subnet of the link between the host and the external machine. The host has the gateway address.
+/// The subnet of the link between the host and the external machine. The host has the gateway
+/// address.
 const EXTERNAL_NET: Network = Network { name: "outside", subnet_id: 9, kinds: [Kind::Tap; 2] };
 
 /// The name that [`connect_routed`] gives the host's device on the link to the external machine.

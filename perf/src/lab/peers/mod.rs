@@ -1,7 +1,7 @@
 //! The systems under test that connect two containers on one host: heddle and its baselines.
 //!
-//! To add a baseline, write a function that connects a [`Testbed`], and list it in the relevant tables of
-//! [`compare`](crate::compare).
+//! To add a baseline, write a function that connects a [`Testbed`], and list it in the relevant
+//! tables of [`compare`](crate::compare).
 
 pub(crate) mod bridge;
 mod forwarder;
@@ -40,11 +40,13 @@ pub trait Subject {
         None
     }
 
-    /// Connects both containers of a testbed, each by its [`DEVICE`] and with the testbed's addresses.
+    /// Connects both containers of a testbed, each by its [`DEVICE`] and with the testbed's
+    /// addresses.
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>>;
 }
 
-/// A system under test that is defined by a name and a connect function. The function fails if a prerequisite is missing.
+/// A system under test that is defined by a name and a connect function. The function fails if a
+/// prerequisite is missing.
 pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> ConnectResult);
 
 pub(crate) type ConnectResult = Result<Box<dyn Connection>>;

@@ -1,5 +1,6 @@
-//! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host that routes to the backends. The three
-//! backends are a testbed's second container and two replicas.
+//! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host
+//! that routes to the backends. The three backends are a testbed's second container and two
+//! replicas.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -23,7 +24,8 @@ pub enum VirtualIp {
     Ipvs,
 }
 
-/// The container index of the first extra backend. Indices 0 and 1 are the testbed's client and server.
+/// The container index of the first extra backend. Indices 0 and 1 are the testbed's client and
+/// server.
 const FIRST_REPLICA_INDEX: u8 = 2;
 
 /// The virtual IP, which no device has.
@@ -32,7 +34,8 @@ const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
 /// The backend's possible listening ports. A heddle service has to list each of them.
 pub(super) const BACKEND_PORTS: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 
-/// The fwmark that selects the IPVS service. A service selected by address would cover only one port.
+/// The fwmark that selects the IPVS service. A service selected by address would cover only one
+/// port.
 const FIREWALL_MARK: &str = "257";
 
 impl Subject for VirtualIp {
@@ -82,7 +85,8 @@ fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>> {
     (3..=4).map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name))).collect()
 }
 
-/// Builds nftables rules, at the netfilter hook `hook`, that DNAT connections to `vip` to the backends in round-robin order.
+/// Builds nftables rules, at the netfilter hook `hook`, that DNAT connections to `vip` to the
+/// backends in round-robin order.
 pub(crate) fn dnat_rules(hook: &str, vip: IpAddr, backends: &[IpAddr]) -> String {
     let map_entry = |(index, backend)| format!("{index} : {backend}");
     let entries: Vec<_> = backends.iter().enumerate().map(map_entry).collect();

@@ -1,4 +1,5 @@
-//! Connects a container to a machine on its host's LAN: by a heddle network with a parent, or by macvlan.
+//! Connects a container to a machine on its host's LAN: by a heddle network with a parent, or by
+//! macvlan.
 
 use super::bridge::KernelConnection;
 use super::heddle::Variant;

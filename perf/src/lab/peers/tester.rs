@@ -12,7 +12,8 @@ use crate::lab::{Cancel, Result};
 /// The number of UDP flows between the two containers. They differ only in their source ports.
 const FLOW_COUNT: u32 = 64;
 
-/// A packet generator that sends on the first container's device and verifies what arrives on the second's.
+/// A packet generator that sends on the first container's device and verifies what arrives on the
+/// second's.
 pub struct AttachedTester {
     /// The packet generator and sink.
     pub bench: Bench,
@@ -20,7 +21,8 @@ pub struct AttachedTester {
 }
 
 impl Testbed<'_> {
-    /// Attaches a tester to the connected containers' devices, for frames of `size` bytes without FCS.
+    /// Attaches a tester to the connected containers' devices, for frames of `size` bytes without
+    /// FCS.
     pub fn wire(&self, size: u16, backend: SendBackend) -> Result<AttachedTester> {
         self.attach_tester(self.udp_stream(size)?, backend)
     }

@@ -20,7 +20,8 @@ pub struct Counters {
 impl Counters {
     /// Reads the counters of a namespace.
     pub fn of(netns: &Netns) -> Result<Self, netns::Error> {
-        // Use `/proc/thread-self`, because `/proc/net` shows the network namespace of the process's main thread.
+        // Use `/proc/thread-self`, because `/proc/net` shows the network namespace of the process's
+        // main thread.
         let read = || fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
         Ok(Self::parse(&netns.run(read)?))
     }
@@ -56,7 +57,8 @@ pub(crate) fn segment_counts(netns: &Netns) -> Result<[u64; 2], netns::Error> {
     Ok([snmp_counter(&text, "Tcp:", "InSegs"), snmp_counter(&text, "TcpExt:", "TCPOFOQueue")])
 }
 
-/// Reads a counter from the text of `/proc/net/snmp`, which has a line of names and a line of values per protocol. Zero if it is missing.
+/// Reads a counter from the text of `/proc/net/snmp`, which has a line of names and a line of
+/// values per protocol. Zero if it is missing.
 fn snmp_counter(text: &str, protocol: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter(|line| line.starts_with(protocol));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());

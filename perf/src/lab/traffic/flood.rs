@@ -54,7 +54,8 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// Listens in the backend of the service `flooded`, which has [`SERVICE_PORT`] for TCP and UDP at `vip`.
+    /// Listens in the backend of the service `flooded`, which has [`SERVICE_PORT`] for TCP and UDP
+    /// at `vip`.
     pub fn open(backend: &Netns, gateway: IpAddr, vip: IpAddr) -> Result<Self> {
         let address = (Ipv4Addr::UNSPECIFIED, SERVICE_PORT);
         let listener = backend.run(|| TcpListener::bind(address))?.map_err(to_error)?;
@@ -106,7 +107,8 @@ impl Request {
     /// Every kind.
     pub const ALL: &[Self] = &[Self::GatewayQuery, Self::LoopbackQuery, Self::Connection];
 
-    /// The time of one round trip from a container; `None` if it fails or takes longer than `timeout`.
+    /// The time of one round trip from a container; `None` if it fails or takes longer than
+    /// `timeout`.
     pub fn time(self, from: &Netns, targets: &Targets, timeout: Duration) -> Option<Duration> {
         let query = |server: IpAddr| {
             let socket = bind()?;

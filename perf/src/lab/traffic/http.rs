@@ -120,8 +120,8 @@ impl Clients {
         Self::paced(netns, client, server, (count, Duration::ZERO))
     }
 
-    /// As [`Self::start`], with one request per client in each `interval`. A client that falls behind catches
-    /// up.
+    /// As [`Self::start`], with one request per client in each `interval`. A client that falls
+    /// behind catches up.
     pub fn paced(
         netns: &Netns,
         client: IpAddr,

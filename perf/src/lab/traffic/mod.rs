@@ -103,8 +103,8 @@ impl RoundTrips {
     }
 }
 
-/// The time to wait for a peer that is a thread of this process. This crate's tests expect no loss, so their timeout has to
-/// outlast any time for which that thread is descheduled.
+/// The time to wait for a peer that is a thread of this process. This crate's tests expect no loss,
+/// so their timeout has to outlast any time for which that thread is descheduled.
 const fn peer_timeout(timeout: Duration) -> Duration {
     if cfg!(test) { Duration::from_secs(60) } else { timeout }
 }
@@ -120,8 +120,8 @@ fn check_cancelled(cancel: &Cancel) -> Result<()> {
     if cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
 }
 
-/// Binds a socket to a free port in the server's namespace, and to the same port in each replica. Also returns
-/// the address for the client, which may be a NAT address.
+/// Binds a socket to a free port in the server's namespace, and to the same port in each replica.
+/// Also returns the address for the client, which may be a NAT address.
 fn bind_servers<Socket: AsFd + Send>(
     pair: &Pair<'_>,
     replicas: &[Container],
@@ -150,7 +150,8 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Runs `serve` on a thread for each server socket until `client` is done. Returns the results of both.
+/// Runs `serve` on a thread for each server socket until `client` is done. Returns the results of
+/// both.
 fn with_servers<Socket: Sync, C, S: Send>(
     sockets: &[Socket],
     address: SocketAddr,
@@ -174,7 +175,8 @@ fn any_address(address: IpAddr, port: u16) -> SocketAddr {
     SocketAddr::new(if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, port)
 }
 
-/// Makes every receive and accept on a socket return after [`CANCEL_POLL_INTERVAL`], with or without success.
+/// Makes every receive and accept on a socket return after [`CANCEL_POLL_INTERVAL`], with or
+/// without success.
 fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
     set_socket_timeout(socket, Timeout::Recv, Some(CANCEL_POLL_INTERVAL))?;
     set_socket_timeout(socket, Timeout::Send, Some(CANCEL_POLL_INTERVAL))?;

@@ -28,8 +28,8 @@ pub struct GroupMember<'a> {
     pub address: IpAddr,
 }
 
-/// Sends `count` datagrams from `from` to a group that `to` has joined, and returns how many arrived.
-/// Loss is not an error.
+/// Sends `count` datagrams from `from` to a group that `to` has joined, and returns how many
+/// arrived. Loss is not an error.
 pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16> {
     let local = SocketAddr::new(to.address, 0);
     let listener =
@@ -48,7 +48,8 @@ pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u
     count_arrivals(&listener, from.address, count).map_err(socket_error("listen at", local))
 }
 
-/// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its join.
+/// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its
+/// join.
 fn wait_for_join(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Result<()> {
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT / 50))?;
     let deadline = Instant::now() + RECEIVE_TIMEOUT;

@@ -31,8 +31,8 @@ impl Pattern {
         tail.copy_from_slice(&self.splitmix64(word_index).to_le_bytes()[..tail.len()]);
     }
 
-    /// The index of the first wrong byte in `found`, which should be the pattern from `offset` on. `scratch` is
-    /// a reusable buffer.
+    /// The index of the first wrong byte in `found`, which should be the pattern from `offset` on.
+    /// `scratch` is a reusable buffer.
     pub fn mismatch(&self, offset: u64, found: &[u8], scratch: &mut Vec<u8>) -> Option<usize> {
         scratch.resize(found.len(), 0);
         self.fill(offset, scratch);
@@ -42,7 +42,8 @@ impl Pattern {
         scratch.iter().zip(found).position(|(expected, found)| expected != found)
     }
 
-    /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014), which computes any word directly from its index.
+    /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014), which computes any word directly from its
+    /// index.
     fn splitmix64(&self, index: u64) -> u64 {
         let mut z =
             self.seed.wrapping_add(index.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));

@@ -21,11 +21,12 @@ use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 /// How long to wait for a reply. The first request also waits for ARP or ND.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Sends `count` echo requests with `payload` bytes, each after the previous reply or a timeout of 0.5 s. Only
-/// a reply with the right payload counts.
+/// Sends `count` echo requests with `payload` bytes, each after the previous reply or a timeout of
+/// 0.5 s. Only a reply with the right payload counts.
 ///
 /// # Errors
-/// If the socket or its namespace fails, or `cancel` is set. Loss, an unreachable network and an oversized packet are not errors.
+/// If the socket or its namespace fails, or `cancel` is set. Loss, an unreachable network and an
+/// oversized packet are not errors.
 pub fn ping(
     client: &Netns,
     address: IpAddr,
@@ -50,8 +51,8 @@ pub fn ping(
     Ok(RoundTrips::new(count.into(), times))
 }
 
-/// Pings `address` repeatedly, and returns the time until the first reply; `None` if there is none within
-/// `timeout`.
+/// Pings `address` repeatedly, and returns the time until the first reply; `None` if there is none
+/// within `timeout`.
 pub fn until_answered(
     client: &Netns,
     address: IpAddr,
@@ -103,7 +104,8 @@ impl Echo {
         let mut buffer = [0; 64 << 10];
         let deadline = Instant::now() + timeout;
         loop {
-            // The socket is drained after the deadline, so that a delay of this thread cannot count as a loss.
+            // The socket is drained after the deadline, so that a delay of this thread cannot count
+            // as a loss.
             let is_overdue = Instant::now() >= deadline;
             let flags = if is_overdue { RecvFlags::DONTWAIT } else { RecvFlags::empty() };
             match recv(&self.socket, &mut buffer[..], flags) {
@@ -118,8 +120,8 @@ impl Echo {
         }
     }
 
-    /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC 792; RFC
-    /// 4443, 4.1).
+    /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC
+    /// 792; RFC 4443, 4.1).
     fn echo_message(&self, kind: u8, sequence: u16) -> Vec<u8> {
         let header = [[kind, 0], [0, 0], self.identifier.to_be_bytes(), sequence.to_be_bytes()];
         let mut message = [header.as_flattened(), &self.payload].concat();
@@ -130,8 +132,8 @@ impl Echo {
         message
     }
 
-    /// Whether a packet is the expected reply. An IPv4 one includes its IP header. The kernel verifies
-    /// the ICMPv6 checksum (RFC 3542, 3.1), so that is not compared.
+    /// Whether a packet is the expected reply. An IPv4 one includes its IP header. The kernel
+    /// verifies the ICMPv6 checksum (RFC 3542, 3.1), so that is not compared.
     fn is_reply(&self, received: &[u8], expected: &[u8]) -> bool {
         if !self.is_v4 {
             return received.len() == expected.len()

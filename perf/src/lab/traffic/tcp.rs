@@ -50,8 +50,8 @@ pub struct Bulk {
     pub amount: Amount,
     /// The sending side.
     pub direction: Direction,
-    /// The seed of a payload pattern whose every byte is verified. `None` sends a constant payload without
-    /// verification, for throughput.
+    /// The seed of a payload pattern whose every byte is verified. `None` sends a constant payload
+    /// without verification, for throughput.
     pub verify: Option<u64>,
 }
 
@@ -96,8 +96,8 @@ pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer> {
     replicated_bulk(pair, &[], plan, cancel, Watch::none())
 }
 
-/// As [`bulk`], and calls `received` after every read with the stream's number and its received bytes. Sending
-/// stops once `is_enough` is set.
+/// As [`bulk`], and calls `received` after every read with the stream's number and its received
+/// bytes. Sending stops once `is_enough` is set.
 pub fn watched_bulk(
     pair: &Pair<'_>,
     plan: &Bulk,
@@ -116,8 +116,8 @@ pub struct Watch<'a> {
     pub is_enough: &'a AtomicBool,
     /// Called after every read, with the stream's number and the bytes that it has received.
     pub received: &'a (dyn Fn(usize, u64) + Sync),
-    /// How long a stream may make no progress. [`STALL`] is too short for a path that is interrupted: the
-    /// retransmission timeout doubles with every loss (RFC 6298, 5.5).
+    /// How long a stream may make no progress. [`STALL`] is too short for a path that is
+    /// interrupted: the retransmission timeout doubles with every loss (RFC 6298, 5.5).
     pub stall: Duration,
 }
 
@@ -139,7 +139,8 @@ pub fn bulk_with(
     replicated_bulk(pair, &[], plan, cancel, watch)
 }
 
-/// Like [`bulk_with`], with additional servers behind the same virtual IP. The kernel counters of those servers are not read.
+/// Like [`bulk_with`], with additional servers behind the same virtual IP. The kernel counters of
+/// those servers are not read.
 pub(crate) fn replicated_bulk(
     pair: &Pair<'_>,
     replicas: &[Container],
@@ -190,8 +191,8 @@ impl Connections {
     }
 }
 
-/// Opens connections sequentially for `time`. Each carries one byte from the server, which proves both
-/// directions, and is then reset to avoid TIME_WAIT.
+/// Opens connections sequentially for `time`. Each carries one byte from the server, which proves
+/// both directions, and is then reset to avoid TIME_WAIT.
 ///
 /// # Errors
 /// [`Error::Socket`] if one of them fails, [`Error::Cancelled`].
@@ -211,8 +212,8 @@ pub(crate) fn replicated_connections(
     Ok(with_servers(&listeners, address, serve_connections, client)?.0)
 }
 
-/// Whether the client can connect to the server within `time`. A refusal or an unreachable network gives
-/// `false`, not an error.
+/// Whether the client can connect to the server within `time`. A refusal or an unreachable network
+/// gives `false`, not an error.
 ///
 /// # Errors
 /// [`Error::Socket`] if the server can't listen; [`Error::Netns`].
@@ -281,7 +282,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Records the result of one read or write. A socket timeout is an error only after the stall timeout.
+    /// Records the result of one read or write. A socket timeout is an error only after the stall
+    /// timeout.
     fn record_io(
         &self,
         progress: &mut Progress,
@@ -301,8 +303,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Compares the byte counts of both ends. The receiver's error takes precedence, because it causes the
-    /// sender's broken pipe.
+    /// Compares the byte counts of both ends. The receiver's error takes precedence, because it
+    /// causes the sender's broken pipe.
     fn check_totals(self, sent: Result<u64>, received: Result<u64>) -> Result<u64> {
         let (stream, address, received, sent) = (self.index, self.address, received?, sent?);
         if sent == received {
@@ -322,8 +324,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(any_address(address.ip(), address.port()))
 }
 
-/// Opens one connection, and returns the client's and the server's socket. The kernel completes the handshake
-/// before `accept`, so one thread can do both ends.
+/// Opens one connection, and returns the client's and the server's socket. The kernel completes the
+/// handshake before `accept`, so one thread can do both ends.
 fn connect(listeners: &[TcpListener], address: SocketAddr) -> Result<(TcpStream, TcpStream)> {
     let client = TcpStream::connect_timeout(&address, CONNECT)
         .map_err(socket_error("connect to", address))?;

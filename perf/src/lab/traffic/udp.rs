@@ -23,9 +23,8 @@ const BUFFER_LEN: usize = 64 << 10;
 /// The length of the sequence number at the start of each datagram.
 const SEQUENCE_LEN: usize = 8;
 
-/// Sends requests of `payload` bytes (at least 8) for `time`, each after the previous reply or a timeout of 200
-/// ms.
-/// Loss is not an error.
+/// Sends requests of `payload` bytes (at least 8) for `time`, each after the previous reply or a
+/// timeout of 200 ms. Loss is not an error.
 pub fn round_trips(
     pair: &Pair<'_>,
     payload: usize,
@@ -95,7 +94,8 @@ pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals> {
     Ok(Arrivals { sent, ..arrivals[0] })
 }
 
-/// Returns the sockets of the server and its replicas (all on one port), the client's connected socket, and the destination address.
+/// Returns the sockets of the server and its replicas (all on one port), the client's connected
+/// socket, and the destination address.
 fn open_sockets(
     pair: &Pair<'_>,
     replicas: &[Container],
@@ -150,8 +150,8 @@ fn serve_echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends at the flow's rate, catching up after a delay. A datagram that the local kernel rejects counts as
-/// sent, so that it shows as a loss.
+/// Sends at the flow's rate, catching up after a delay. A datagram that the local kernel rejects
+/// counts as sent, so that it shows as a loss.
 fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u64> {
     let mut datagram = vec![0x5a; flow.payload.max(SEQUENCE_LEN)];
     let started = Instant::now();
@@ -169,14 +169,16 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
     Ok(sent)
 }
 
-/// Counts arrivals until the sender has stopped and [`REPLY_TIMEOUT`] has passed without a datagram.
+/// Counts arrivals until the sender has stopped and [`REPLY_TIMEOUT`] has passed without a
+/// datagram.
 fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
     let mut buffer = [0; BUFFER_LEN];
     let mut arrivals = Arrivals::default();
     let mut seen_sequences = Vec::new();
     let (started, mut last_arrival) = (Instant::now(), None);
     loop {
-        // This is decided before the last read, so that a delay of this thread cannot count as a loss.
+        // This is decided before the last read, so that a delay of this thread cannot count as a
+        // loss.
         let is_over = stop.load(Ordering::Relaxed)
             && last_arrival.unwrap_or(started).elapsed() > REPLY_TIMEOUT;
         if let Some(length) = none_on_timeout(server.recv(&mut buffer))? {
@@ -191,7 +193,8 @@ fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals>
 }
 
 impl Arrivals {
-    /// Counts one datagram, which came `gap` after the previous one. `is_received` has a flag for each sequence number.
+    /// Counts one datagram, which came `gap` after the previous one. `is_received` has a flag for
+    /// each sequence number.
     fn record(&mut self, sequence: u64, gap: Duration, is_received: &mut Vec<bool>) {
         let gap_us = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
         self.longest_gap_us = self.longest_gap_us.max(gap_us);

@@ -1,4 +1,5 @@
-//! A real worker thread with one busy port, which generates its own frames, and any number of idle ports.
+//! A real worker thread with one busy port, which generates its own frames, and any number of idle
+//! ports.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use super::super::measure::thread_time;
 use super::super::traffic::Traffic;
 use super::super::workload::{Frames, Network, workload_of};
 
-/// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is visible.
+/// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is
+/// visible.
 pub(super) const BURST_PACKETS: u64 = 32;
 
 /// The running worker. It stops on drop.
@@ -46,8 +48,8 @@ pub(super) struct WorkerCost {
 }
 
 impl BusyWorker {
-    /// Starts a worker on `core` with `tables`. Port 0 generates `packets` packets, port 1 is their sink, and
-    /// `idle_ports` further ports receive nothing.
+    /// Starts a worker on `core` with `tables`. Port 0 generates `packets` packets, port 1 is their
+    /// sink, and `idle_ports` further ports receive nothing.
     pub(super) fn start(
         core: usize,
         tables: Tables,
@@ -81,7 +83,8 @@ impl BusyWorker {
     }
 }
 
-/// A port that generates frames as fast as the worker reads them. With no packets to send, it is idle.
+/// A port that generates frames as fast as the worker reads them. With no packets to send, it is
+/// idle.
 struct Generator {
     traffic: Traffic,
     event_fd: OwnedFd,
@@ -144,7 +147,8 @@ impl Port for Generator {
         Capabilities::default()
     }
 
-    /// This descriptor never becomes ready. The worker polls a port once when it is attached, and again as long as it reports more frames.
+    /// This descriptor never becomes ready. The worker polls a port once when it is attached, and
+    /// again as long as it reports more frames.
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.event_fd.as_fd()]
     }

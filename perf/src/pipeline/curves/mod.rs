@@ -36,8 +36,8 @@ const REPEATS: usize = 5;
 const PACKET_COUNT: u64 = 1 << 19;
 const LOOKUP_COUNT: u32 = 1 << 17;
 
-/// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the calling
-/// thread, which publishes changes, to the second.
+/// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the
+/// calling thread, which publishes changes, to the second.
 pub fn draw([core, publisher_core]: [usize; 2]) -> Result<Curves, Error> {
     raise_descriptor_limit()?;
     measure::pin(publisher_core)?;

@@ -27,7 +27,8 @@ pub struct Point {
     pub remotes: u32,
     /// The size of the MAC, neighbour and peer tables, in bytes.
     pub bytes: usize,
-    /// Nanoseconds for the peer, MAC and neighbour lookups of one random packet, without a prefetch.
+    /// Nanoseconds for the peer, MAC and neighbour lookups of one random packet, without a
+    /// prefetch.
     pub lookup_ns: Repeats,
     /// Microseconds to rebuild the tables after one remote endpoint has moved to another VTEP.
     pub move_us: Repeats,

@@ -1,4 +1,5 @@
-//! A cached [`Decision`] compiled to 64-bit words that mirror the frame's headers, so that matching and rewriting take few operations.
+//! A cached [`Decision`] compiled to 64-bit words that mirror the frame's headers, so that matching
+//! and rewriting take few operations.
 
 use std::ops::Range;
 
@@ -32,7 +33,8 @@ impl<const N: usize> Header<N> {
         Self::L4_OFFSET - if Self::IS_V4 { 8 } else { 32 }..Self::L4_OFFSET;
     const PORT_RANGE: Range<usize> = Self::L4_OFFSET..Self::L4_OFFSET + PORTS_LEN;
 
-    /// Selects the header bits that form the flow key ([`Fields`]), and the bits that indicate IP options or fragmentation.
+    /// Selects the header bits that form the flow key ([`Fields`]), and the bits that indicate IP
+    /// options or fragmentation.
     const KEY_MASK: [u64; N] = {
         let mut mask = [0; N];
         let mut offset = 0;
@@ -52,8 +54,8 @@ impl<const N: usize> Header<N> {
         mask
     };
 
-    /// A frame's cache key. `None` if the frame is not cacheable: its TCP or UDP header is incomplete, its TTL expires, or it has SYN, FIN
-    /// or RST.
+    /// A frame's cache key. `None` if the frame is not cacheable: its TCP or UDP header is
+    /// incomplete, its TTL expires, or it has SYN, FIN or RST.
     #[inline(always)]
     pub(super) fn key_of(frame: &[u8]) -> Option<Self> {
         let words = Self::read(frame)?;
@@ -90,8 +92,8 @@ impl<const N: usize> Header<N> {
     }
 }
 
-/// A header rewrite, as deltas to add to the header words and checksums (RFC 1624). The additions cannot carry into other fields, because
-/// the old field values are known and the TTL is above 1.
+/// A header rewrite, as deltas to add to the header words and checksums (RFC 1624). The additions
+/// cannot carry into other fields, because the old field values are known and the TTL is above 1.
 #[derive(Clone, Copy, FromZeros)]
 pub(super) struct Rewrite<const N: usize> {
     word_deltas: [u64; N],
@@ -102,7 +104,8 @@ pub(super) struct Rewrite<const N: usize> {
     is_nat: bool,
 }
 
-/// Compiles a forwarding decision into a cache key and a header rewrite. `N` selects the IP version.
+/// Compiles a forwarding decision into a cache key and a header rewrite. `N` selects the IP
+/// version.
 pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>, Rewrite<N>)> {
     let build_frame = |fields: Fields, ttl| {
         let mut frame = [0; Segment::MAX_LEN];
@@ -131,7 +134,8 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
 }
 
 impl<const N: usize> Rewrite<N> {
-    /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated packets.
+    /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated
+    /// packets.
     #[inline(always)]
     pub(super) fn passes_ip_checksum(&self, packet: &Packet) -> bool {
         let has_valid_checksum = |header: &[u8]| Sum::of(header).is_right();
@@ -218,7 +222,8 @@ mod tests {
         let (key, rewrite) = compile::<N>(&Decision::between(&ingress, &egress, 1500)).unwrap();
         let frame = udp_frame::<N>(old, ttl);
 
-        // Flips each bit, and checks that the compiled key and the parser agree. Length fields are skipped: only the parser checks them.
+        // Flips each bit, and checks that the compiled key and the parser agree. Length fields are
+        // skipped: only the parser checks them.
         let length_field =
             if N == V4_WORDS { L3_OFFSET + 2..L3_OFFSET + 4 } else { L3_OFFSET + 4..L3_OFFSET + 6 };
         for bit in (0..64 * N).filter(|bit| !length_field.contains(&(bit / 8))) {

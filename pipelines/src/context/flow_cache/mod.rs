@@ -1,4 +1,5 @@
-//! Storage and hit-rate tracking of a worker's flow cache. [`cache`](crate::cache) decides which flows are cached.
+//! Storage and hit-rate tracking of a worker's flow cache. [`cache`](crate::cache) decides which
+//! flows are cached.
 
 mod compiled;
 mod table;
@@ -13,10 +14,12 @@ use compiled::{V4_WORDS, V6_WORDS};
 use table::{CAPACITY, Table};
 pub(crate) use table::{Context, Outcome};
 
-/// The number of lookups over which the miss rate is measured. The cache is bypassed for a while if a third of them miss: a miss costs up
-/// to as much as a hit saves, and loses the conntrack prefetch.
+/// The number of lookups over which the miss rate is measured. The cache is bypassed for a while if
+/// a third of them miss: a miss costs up to as much as a hit saves, and loses the conntrack
+/// prefetch.
 const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
-/// For how many packets the cache is bypassed after too many misses. At most 0.5 % of all packets then pay for a miss.
+/// For how many packets the cache is bypassed after too many misses. At most 0.5 % of all packets
+/// then pay for a miss.
 const BYPASS_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 
 /// One worker's cache of per-flow forwarding decisions.
@@ -24,7 +27,8 @@ const BYPASS_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
-    /// The table generation, clock second and generation of uncacheable state for which the entries are valid.
+    /// The table generation, clock second and generation of uncacheable state for which the entries
+    /// are valid.
     epoch: Option<(Generation, Tick, u64)>,
     lookups: u32,
     misses: u32,

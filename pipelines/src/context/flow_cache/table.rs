@@ -1,4 +1,5 @@
-//! The cache's storage for one IP version: a hash table with buckets of eight entries, with one tag byte for each.
+//! The cache's storage for one IP version: a hash table with buckets of eight entries, with one tag
+//! byte for each.
 
 use dataplane::flows::Decision;
 use dataplane::ids::{PortId, SegmentId};
@@ -19,7 +20,8 @@ pub(super) const CAPACITY: u32 = (SET_COUNT * SET_WAYS) as u32;
 const BYTE_LSBS: u64 = u64::MAX / 0xff;
 const BYTE_MSBS: u64 = BYTE_LSBS << 7;
 
-/// The part of the cache key that is not in the headers: the ingress port, the segment and, for egress ACLs, the egress port.
+/// The part of the cache key that is not in the headers: the ingress port, the segment and, for
+/// egress ACLs, the egress port.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Context(u64);
 
@@ -119,7 +121,8 @@ impl<const N: usize> Table<N> {
         header: &Header<N>,
     ) -> Option<(usize, &Entry<N>)> {
         let tags = u64::from_le_bytes(self.hash_tags[set]);
-        // Compares all eight tags at once: sets the top bit of each byte that equals `tag`. `& tags` excludes free entries.
+        // Compares all eight tags at once: sets the top bit of each byte that equals `tag`.
+        // `& tags` excludes free entries.
         let tag_xor = tags ^ (BYTE_LSBS * u64::from(tag));
         let mut candidates = tag_xor.wrapping_sub(BYTE_LSBS) & !tag_xor & BYTE_MSBS & tags;
         let entries = self.buckets.get(set)?;
@@ -135,7 +138,8 @@ impl<const N: usize> Table<N> {
     }
 }
 
-/// Hashes a key to its bucket index and tag byte. The hash is unkeyed: forced collisions only cause misses, which pause the cache.
+/// Hashes a key to its bucket index and tag byte. The hash is unkeyed: forced collisions only cause
+/// misses, which pause the cache.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "bits of a hash")]
 fn set_and_tag<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {

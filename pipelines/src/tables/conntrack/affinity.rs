@@ -5,11 +5,13 @@ use dataplane::time::Tick;
 use super::{Connection, Event, IdleTimeout, Lookup, Table, Target};
 use crate::packet::address::Socket;
 
-/// The protocol number that marks affinity entries. Zero is IPv6 hop-by-hop options, so no real connection has it.
+/// The protocol number that marks affinity entries. Zero is IPv6 hop-by-hop options, so no real
+/// connection has it.
 pub(super) const AFFINITY_PROTOCOL: u8 = 0;
 
 impl Table {
-    /// The backend of the client's last connection to this service, unless the affinity has expired.
+    /// The backend of the client's last connection to this service, unless the affinity has
+    /// expired.
     pub fn last(&self, lookup: &Lookup, now: Tick) -> Option<Socket> {
         let Target::ToService(service) = lookup.way else { return None };
         let entry = self.find(&affinity_key(lookup, service), now)?;
@@ -29,7 +31,8 @@ impl Table {
         }
         let Lookup { protocol, client, .. } = lookup;
         let entry = Connection { protocol, client, source: client.port, idle, ..*connection };
-        // If the insertion fails, the client's next connection falls back to the hash of its address.
+        // If the insertion fails, the client's next connection falls back to the hash of its
+        // address.
         let _ = self.insert(&entry, now);
     }
 }

@@ -7,7 +7,8 @@ use dataplane::sync::Ordering;
 use super::IdleTimeout;
 use crate::packet::address::{Address, Socket};
 
-/// A conntrack entry: a client's connection to a service with its chosen backend, or directly to a backend.
+/// A conntrack entry: a client's connection to a service with its chosen backend, or directly to a
+/// backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Connection {
     /// The network of the connection.
@@ -16,7 +17,8 @@ pub struct Connection {
     pub protocol: u8,
     /// The address and port of the end that opened the connection.
     pub client: Socket,
-    /// The client's port as the backend sees it. It is remapped if another connection uses the original port.
+    /// The client's port as the backend sees it. It is remapped if another connection uses the
+    /// original port.
     pub source: u16,
     /// The client's destination: a virtual IP address with the service's port, or else the backend.
     pub service: Socket,
@@ -29,7 +31,8 @@ pub struct Connection {
     pub idle: IdleTimeout,
 }
 
-/// A packet's direction in its connection, with the server's address and port as the packet has them.
+/// A packet's direction in its connection, with the server's address and port as the packet has
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// From a client to this address of a service.
@@ -72,8 +75,8 @@ impl Connection {
         Lookup { segment, protocol, client, way: Target::FromBackend(backend) }
     }
 
-    /// Decodes a connection from its cache line. `source` computes the translated source port from the client's port and two stored flag
-    /// bits.
+    /// Decodes a connection from its cache line. `source` computes the translated source port from
+    /// the client's port and two stored flag bits.
     #[inline(always)]
     pub(super) fn read(line: &Line, source: impl FnOnce(u16, u8) -> u16) -> Self {
         let load_word = |index: usize| line.0[index].load(Ordering::Relaxed);
@@ -97,8 +100,8 @@ impl Connection {
         }
     }
 
-    /// Encodes the connection into a cache line, except for `source`, for which there is no room. A flag records whether `source` differs
-    /// from the client's port.
+    /// Encodes the connection into a cache line, except for `source`, for which there is no room. A
+    /// flag records whether `source` differs from the client's port.
     pub(super) fn write(&self, line: &Line) {
         let [a, b] = self.client.address.to_words();
         let [c, d] = self.service.address.to_words();
@@ -126,7 +129,8 @@ impl Lookup {
             Target::ToService(socket) => (client.port, socket, service),
             Target::FromBackend(socket) => (source, socket, backend),
         };
-        // Compare all fields without branching, since an entry with the right hash tag nearly always matches.
+        // Compare all fields without branching, since an entry with the right hash tag nearly
+        // always matches.
         socket.equals(stored_socket)
             & Socket { port, ..client }.equals(self.client)
             & (self.segment.0 == segment.0)

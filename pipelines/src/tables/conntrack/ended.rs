@@ -1,5 +1,5 @@
-//! Conntrack entries that expired or were aborted while their connections were open. Their slots count as free, but keep their contents
-//! until reuse, so that late packets can be reset.
+//! Conntrack entries that expired or were aborted while their connections were open. Their slots
+//! count as free, but keep their contents until reuse, so that late packets can be reset.
 
 use std::sync::atomic::AtomicU32;
 
@@ -12,11 +12,12 @@ use super::{Connection, IdleTimeout, Lookup, Phase, Slot, State, Table, affinity
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 
-/// For how many seconds late packets of an ended entry are refused, for UDP or if the sender is no longer a backend. After that, they may
-/// belong to a new direct flow.
+/// For how many seconds late packets of an ended entry are refused, for UDP or if the sender is no
+/// longer a backend. After that, they may belong to a new direct flow.
 pub const LINGER: u32 = 60;
 
-/// A hash filter of the backends with recently aborted connections. Each slot holds its expiry time.
+/// A hash filter of the backends with recently aborted connections. Each slot holds its expiry
+/// time.
 pub(super) struct AbortedBackends(Box<[AtomicU32; 1024]>);
 
 impl Default for AbortedBackends {
@@ -43,14 +44,16 @@ impl AbortedBackends {
 
 /// The TCP connections that have timed out, and the time until the next expiry.
 pub struct Expired {
-    /// The established TCP connections that have expired since the last call, with their last phases.
+    /// The established TCP connections that have expired since the last call, with their last
+    /// phases.
     pub connections: Vec<(Connection, Phase)>,
     /// No other current entry expires within this many seconds.
     pub next_in: u32,
 }
 
 impl Table {
-    /// Looks up a NAT connection that has expired or been aborted. Returns it with the seconds since it ended.
+    /// Looks up a NAT connection that has expired or been aborted. Returns it with the seconds
+    /// since it ended.
     #[inline]
     pub fn find_ended(&self, lookup: &Lookup, now: Tick) -> Option<(Connection, u32)> {
         self.lookup_ended(lookup, now)
@@ -63,7 +66,8 @@ impl Table {
         self.aborted_backends.expiry_slot(backend).load(Ordering::Relaxed) > now.0
     }
 
-    /// Rebuilds the filter for [`Table::has_aborted`] from the entries inherited from a previous process.
+    /// Rebuilds the filter for [`Table::has_aborted`] from the entries inherited from a previous
+    /// process.
     pub fn rebuild_abort_filter(&self) {
         let aborted_slots = self.slots().filter(|(_, state)| state.is_aborted());
         for (connection, state) in
@@ -82,12 +86,14 @@ impl Table {
         }
     }
 
-    /// Ends the entries that `keep` rejects. Returns the established, translated TCP connections among them.
+    /// Ends the entries that `keep` rejects. Returns the established, translated TCP connections
+    /// among them.
     pub fn abort(&self, now: Tick, keep: impl Fn(&Connection) -> bool) -> Vec<(Connection, Phase)> {
         self.abort_rejected(now, &keep)
     }
 
-    /// Not generic, so that the scan is compiled in this crate. The control plane's crates are optimised for size.
+    /// Not generic, so that the scan is compiled in this crate. The control plane's crates are
+    /// optimised for size.
     fn abort_rejected(
         &self,
         now: Tick,
@@ -107,7 +113,8 @@ impl Table {
                 let new = if needs_abort { old.to_aborted(now) } else { old.to_vacant() };
                 self.aborted_backends.record(&connection, new);
                 if self.compare_swap(slot, old, new) {
-                    // A reset probe from the backend's host looks like a retransmitted SYN-ACK, so these phases count as established too.
+                    // A reset probe from the backend's host looks like a retransmitted SYN-ACK, so
+                    // these phases count as established too.
                     let has_seen_reset_probe =
                         matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
                     if needs_abort
@@ -124,7 +131,8 @@ impl Table {
         aborted_connections
     }
 
-    /// Restarts, at `now`, the timeouts of the entries that were alive at `since` and that `is_used` accepts, also if they have expired.
+    /// Restarts, at `now`, the timeouts of the entries that were alive at `since` and that
+    /// `is_used` accepts, also if they have expired.
     pub(crate) fn refresh(&self, since: Tick, now: Tick, is_used: impl Fn(&Connection) -> bool) {
         for (slot, state) in self.slots().filter(|(_, state)| !state.phase().is_closed()) {
             if let Some(entry) = self.live_entry(slot, state, since, &is_used) {
@@ -139,7 +147,8 @@ impl Table {
         let mut expired = Expired { connections: Vec::new(), next_in: u32::MAX };
         for (slot, state) in self.slots() {
             if state.is_alive(now) {
-                // A connection that is not established yet cannot time out as an established one sooner than the shortest idle timeout.
+                // A connection that is not established yet cannot time out as an established one
+                // sooner than the shortest idle timeout.
                 let min_idle = const { IdleTimeout::at_least(0).seconds() };
                 let seconds_left =
                     if state.is_established() { state.seconds_left(now) + 1 } else { min_idle };
@@ -170,7 +179,8 @@ impl Table {
         now: Tick,
     ) -> Option<(Connection, Slot, State)> {
         let state = self.state(slot);
-        // Only established TCP entries count. With direct server return an entry stays half-open, and may expire during a live connection.
+        // Only established TCP entries count. With direct server return an entry stays half-open,
+        // and may expire during a live connection.
         let was_open = match lookup.protocol {
             protocol::TCP => state.is_established(),
             _ => matches!(state.phase(), Phase::Opening | Phase::Open),

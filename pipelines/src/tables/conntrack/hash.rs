@@ -17,7 +17,8 @@ pub(super) enum Kind {
     Snat = 1,
 }
 
-/// The hash of one direction of a connection. Bit 0 is its [`Kind`], and bit 1 is set for the backend's packets.
+/// The hash of one direction of a connection. Bit 0 is its [`Kind`], and bit 1 is set for the
+/// backend's packets.
 #[derive(Clone, Copy)]
 pub(super) struct Hash(pub(super) u64);
 
@@ -41,8 +42,8 @@ impl Key {
             Target::FromBackend(backend) => (true, backend),
         };
         if kind == Kind::Snat && !is_reply {
-            // The SNAT hash omits the segment and the SNAT address: inbound packets have no segment, and `has_port` does not know the
-            // address.
+            // The SNAT hash omits the segment and the SNAT address: inbound packets have no
+            // segment, and `has_port` does not know the address.
             segment = SegmentId(0);
             server = Socket { address: Address::UNSPECIFIED, ..server };
         }

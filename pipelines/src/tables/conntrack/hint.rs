@@ -42,13 +42,15 @@ impl Table {
         self.live_entry(slot, state, now, |connection| lookup.matches(connection))
     }
 
-    /// Finds a connection's slot by a full lookup. It is out of line to keep the hinted fast path's values in registers.
+    /// Finds a connection's slot by a full lookup. It is out of line to keep the hinted fast path's
+    /// values in registers.
     #[inline(never)]
     fn locate(&self, lookup: &Lookup, now: Tick) -> Option<Hint> {
         self.find(lookup, now).map(|entry| entry.hint)
     }
 
-    /// Prefetches the hash tags that a lookup will read. Returns the lookup's hash, to pass to [`Table::hint`].
+    /// Prefetches the hash tags that a lookup will read. Returns the lookup's hash, to pass to
+    /// [`Table::hint`].
     #[inline(always)]
     pub(crate) fn prefetch_tags(&self, lookup: &Lookup) -> u64 {
         let hash = self.key.hash(Kind::Dnat, lookup);
@@ -61,7 +63,8 @@ impl Table {
         hash.0
     }
 
-    /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the one that a new connection would get.
+    /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the
+    /// one that a new connection would get.
     #[inline(always)]
     pub fn hint(&self, hash: u64, now: Tick) -> Hint {
         let hash = Hash(hash);

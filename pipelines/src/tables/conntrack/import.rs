@@ -1,7 +1,9 @@
-//! Copies conntrack entries into a new table: at startup, at an upgrade from version 2 of the memory layout, and for `heddle explain`.
+//! Copies conntrack entries into a new table: at startup, at an upgrade from version 2 of the
+//! memory layout, and for `heddle explain`.
 //!
-//! Entries refer to networks (or ports, in the ACL table) by number, and a restart may renumber those. So a persistent table also stores
-//! the *owner* of each number: a hash of that network's or port's name.
+//! Entries refer to networks (or ports, in the ACL table) by number, and a restart may renumber
+//! those. So a persistent table also stores the *owner* of each number: a hash of that network's or
+//! port's name.
 
 use dataplane::ids::SegmentId;
 use dataplane::shm::{Layout, SharedLines};
@@ -12,12 +14,14 @@ use super::hash::Kind;
 use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, Slot, State, Table, WAYS, notes};
 use crate::tables::maglev::mix;
 
-/// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of states, and one per connection.
+/// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of
+/// states, and one per connection.
 pub const LAYOUT_V2: Layout = Layout { version: 2, ..LAYOUT };
 
 /// The number of cache lines that store a name hash for each network or port number.
 pub(super) const NAME_HASH_LINES: usize = (1 << u16::BITS) / 8;
-/// How many bucket cache lines one cache line of locks covers: it holds 512 locks, and each bucket needs three.
+/// How many bucket cache lines one cache line of locks covers: it holds 512 locks, and each bucket
+/// needs three.
 const LINES_PER_LOCK_LINE: usize = BUCKET_LINES * 512 / 3;
 
 /// An entry to import, and whether it [is superseded](Table::is_superseded).
@@ -30,8 +34,8 @@ pub const fn lines_with_trailer(capacity: usize) -> usize {
 }
 
 impl Table {
-    /// Like [`Table::new`], for a table that outlives the process: its [last cache lines](lines_with_trailer) hold the locks, and a name
-    /// hash for each network or port number.
+    /// Like [`Table::new`], for a table that outlives the process: its [last cache
+    /// lines](lines_with_trailer) hold the locks, and a name hash for each network or port number.
     pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
         let lock_lines = lines.len().saturating_sub(NAME_HASH_LINES) / LINES_PER_LOCK_LINE + 1;
         lines.notes().0[notes::TRAILER_LINES]
@@ -39,18 +43,21 @@ impl Table {
         Self::new(lines, seed)
     }
 
-    /// Records which network or port has `number`. `owner` is a hash of its name, and must not be zero.
+    /// Records which network or port has `number`. `owner` is a hash of its name, and must not be
+    /// zero.
     pub fn set_owner(&self, number: u16, owner: u64) {
         self.owner_word(number).inspect(|word| word.store(owner, Ordering::Relaxed));
     }
 
-    /// The hash of the name of the network or port that had this number, or zero if none was recorded.
+    /// The hash of the name of the network or port that had this number, or zero if none was
+    /// recorded.
     pub fn owner(&self, number: u16) -> u64 {
         self.owner_word(number).map_or(0, |word| word.load(Ordering::Relaxed))
     }
 
-    /// Imports a previous process's entries, mapping their network numbers through `renumber` and skipping those without one. Returns how
-    /// many live entries did not fit. No other thread may add connections meanwhile.
+    /// Imports a previous process's entries, mapping their network numbers through `renumber` and
+    /// skipping those without one. Returns how many live entries did not fit. No other thread may
+    /// add connections meanwhile.
     pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
         let entries = from.surviving_slots(now).filter_map(|(slot, state)| {
             let (connection, _) = from.read_if_same(slot, state)?;
@@ -62,8 +69,9 @@ impl Table {
         self.add_all(entries, now)
     }
 
-    /// Copies the entries of a table with the same capacity and [seed](Table::seed). Every entry keeps its slot, so unlike
-    /// [`Table::import`] it loses none of a full table. One of the two must be empty, and no other thread may use either meanwhile.
+    /// Copies the entries of a table with the same capacity and [seed](Table::seed). Every entry
+    /// keeps its slot, so unlike [`Table::import`] it loses none of a full table. One of the two
+    /// must be empty, and no other thread may use either meanwhile.
     pub fn copy_slots(&self, from: &Self, now: Tick) {
         for (slot, state) in from.surviving_slots(now) {
             let (connection, _) = from.read(slot);
@@ -78,8 +86,9 @@ impl Table {
         self.tracked_addresses.add_addresses(&from.tracked_addresses);
     }
 
-    /// Whether an entry has ended, and a newer connection has replaced it in the reverse index. Its copy is indexed under the forward hash,
-    /// where no reply finds it: it would otherwise reset the newer connection.
+    /// Whether an entry has ended, and a newer connection has replaced it in the reverse index. Its
+    /// copy is indexed under the forward hash, where no reply finds it: it would otherwise reset
+    /// the newer connection.
     fn is_superseded(&self, slot: Slot, connection: &Connection, now: Tick) -> bool {
         let state = self.state(slot);
         let [_, reverse] = self.key.hash_both_ways(Kind::of_tag(state.tag()), connection);
@@ -92,7 +101,8 @@ impl Table {
         self.lines.notes().0[notes::SEED].load(Ordering::Relaxed)
     }
 
-    /// Releases the locks that a killed process has held. No other thread may add connections meanwhile.
+    /// Releases the locks that a killed process has held. No other thread may add connections
+    /// meanwhile.
     pub fn clear_locks(&self) {
         self.locks()
             .0
@@ -101,7 +111,8 @@ impl Table {
             .for_each(|word| word.store(0, Ordering::Relaxed));
     }
 
-    /// Like [`Table::import`], from a table with [`LAYOUT_V2`]. Network numbers are kept, and the old table's writers must be paused.
+    /// Like [`Table::import`], from a table with [`LAYOUT_V2`]. Network numbers are kept, and the
+    /// old table's writers must be paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
         let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
         let entries = |is_alive: bool| {
@@ -116,7 +127,8 @@ impl Table {
             })
         };
         let lost = self.add_all(entries(true), now);
-        // This layout has no reverse index, so an ended entry is superseded if a live one has its reply tuple.
+        // This layout has no reverse index, so an ended entry is superseded if a live one has its
+        // reply tuple.
         let ended = entries(false).map(|(kind, old, state, _)| {
             let [_, reverse] = self.key.hash_both_ways(kind, &old);
             let newer = self.search_index(reverse, now, |live| old.reply_key().matches(live));
@@ -126,8 +138,8 @@ impl Table {
         lost
     }
 
-    /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and of this table's
-    /// size.
+    /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and
+    /// of this table's size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
         let table = Self::new(lines, self.seed());
         let kept = self.entries(now).filter(|(entry, state)| state.is_alive(now) && keep(entry));

@@ -24,7 +24,8 @@ impl Table {
         self.lines.get(index_to_table_line(number))
     }
 
-    /// Calls `visit` for each slot that the reverse index lists under this hash, and returns the first result.
+    /// Calls `visit` for each slot that the reverse index lists under this hash, and returns the
+    /// first result.
     #[inline(always)]
     pub(super) fn find_indexed<R>(
         &self,
@@ -55,8 +56,9 @@ impl Table {
         self.find_indexed(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
-    /// Finds a reverse index position for a new connection. Both candidate cache lines must be locked. It replaces an ended connection with
-    /// the same tuple, since a client that reuses its port would otherwise fill both lines.
+    /// Finds a reverse index position for a new connection. Both candidate cache lines must be
+    /// locked. It replaces an ended connection with the same tuple, since a client that reuses its
+    /// port would otherwise fill both lines.
     pub(super) fn free_index_position(&self, hash: Hash, now: Tick) -> Option<usize> {
         let line_ranges = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
         let entry_at = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
@@ -103,7 +105,8 @@ impl Table {
     }
 }
 
-/// Maps a cache line of the reverse index to its line in the table. The index occupies the last lines of each bucket.
+/// Maps a cache line of the reverse index to its line in the table. The index occupies the last
+/// lines of each bucket.
 #[inline(always)]
 const fn index_to_table_line(number: usize) -> usize {
     number / INDEX_LINES * BUCKET_LINES + BUCKET_LINES - INDEX_LINES + number % INDEX_LINES

@@ -35,8 +35,8 @@ enum InsertError<'t> {
 }
 
 impl Table {
-    /// Adds a connection. A closed or half-open one is evicted if there is no other room, but never an
-    /// established one.
+    /// Adds a connection. A closed or half-open one is evicted if there is no other room, but never
+    /// an established one.
     pub fn insert(&self, connection: &Connection, now: Tick) -> Inserted {
         let client_port = connection.client.port;
         // SCTP's checksum covers its ports, and cannot be updated incrementally.
@@ -65,8 +65,9 @@ impl Table {
         }
     }
 
-    /// Inserts a connection with the first candidate port that is free. If none is, it reuses the port of the closed connection that
-    /// expires first, since that one is least likely to be in TIME-WAIT.
+    /// Inserts a connection with the first candidate port that is free. If none is, it reuses the
+    /// port of the closed connection that expires first, since that one is least likely to be in
+    /// TIME-WAIT.
     #[inline(always)]
     pub(super) fn insert_first_free(
         &self,
@@ -80,7 +81,8 @@ impl Table {
         let mut evicting_variant = None;
         let mut oldest_closed = None::<(Connection, Found<'_>)>;
         for variant in variants {
-            // Each candidate SNAT port hashes to different buckets, so another port may need no eviction.
+            // Each candidate SNAT port hashes to different buckets, so another port may need no
+            // eviction.
             match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
                 Ok(inserted) => return inserted,
                 Err(InsertError::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
@@ -134,7 +136,8 @@ impl Table {
             })
         };
         let find_reverse = || self.search_index(reverse, now, |other| reply.matches(other));
-        // A match on the initiator's tuple is the same connection; a match on the translated tuple is a port conflict.
+        // A match on the initiator's tuple is the same connection; a match on the translated tuple
+        // is a port conflict.
         let (existing, conflicting) = match kind {
             Kind::Dnat => (find_forward(), find_reverse()),
             Kind::Snat => (find_reverse(), find_forward()),
@@ -153,8 +156,8 @@ impl Table {
         Ok(self.write_slot(slot, old, reverse, connection, make_state, now))
     }
 
-    /// A free slot in the emptier of the hash's two buckets, and its state. Always filling the first bucket would make seven times as many
-    /// insertions fail.
+    /// A free slot in the emptier of the hash's two buckets, and its state. Always filling the
+    /// first bucket would make seven times as many insertions fail.
     #[inline(always)]
     pub(super) fn find_free_slot(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
         let [first, second] = self.buckets_of(hash);
@@ -176,10 +179,12 @@ impl Table {
         ranked_slots.min_by_key(|(rank, _)| *rank).map(|(_, slot)| slot)
     }
 
-    /// Writes a connection into a slot whose state was `old`. The caller holds the locks of its buckets and index lines.
+    /// Writes a connection into a slot whose state was `old`. The caller holds the locks of its
+    /// buckets and index lines.
     ///
-    /// The order of stores is crash-safe: the slot counts as free until the last one, and the reverse index position is saved before the
-    /// index entry is written, so that the slot's next use can clear it.
+    /// The order of stores is crash-safe: the slot counts as free until the last one, and the
+    /// reverse index position is saved before the index entry is written, so that the slot's next
+    /// use can clear it.
     pub(super) fn write_slot(
         &self,
         slot: Slot,

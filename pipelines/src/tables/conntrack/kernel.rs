@@ -8,7 +8,8 @@ use zerocopy::IntoBytes;
 use super::state::{State, timeout_seconds};
 use super::{Connection, Event, Phase, Table};
 
-/// In the state machine for the tc programs, this bit marks a phase that uses the connection's idle timeout.
+/// In the state machine for the tc programs, this bit marks a phase that uses the connection's idle
+/// timeout.
 const ESTABLISHED_FLAG: u8 = 0x80;
 
 #[derive(IntoBytes)]
@@ -21,7 +22,8 @@ struct Parameters {
     group_shift: u64,
     short_timeout: u64,
     key: [u64; 6],
-    /// The TCP state machine: the next phase, indexed by current phase, direction, and the FIN, SYN and RST flags.
+    /// The TCP state machine: the next phase, indexed by current phase, direction, and the FIN, SYN
+    /// and RST flags.
     transitions: [[[u8; 8]; 2]; 16],
 }
 
@@ -32,8 +34,8 @@ impl Table {
         self.private_locks.is_none() && self.lines.is_bpf_array()
     }
 
-    /// The parameters with which the tc programs use this table: its geometry, hash key, and the state machine for the protocol of
-    /// `sample`.
+    /// The parameters with which the tc programs use this table: its geometry, hash key, and the
+    /// state machine for the protocol of `sample`.
     pub(crate) fn kernel_parameters(
         &self,
         sample: &Connection,

@@ -1,4 +1,5 @@
-//! Loom tests of two workers that share a bucket of two slots. Preemptions are limited to two, to keep the state space small.
+//! Loom tests of two workers that share a bucket of two slots. Preemptions are limited to two, to
+//! keep the state space small.
 
 use dataplane::ids::SegmentId;
 use dataplane::sync::Arc;

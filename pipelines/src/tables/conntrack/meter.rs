@@ -1,4 +1,5 @@
-//! Two byte counters for each slot, for the connection log. They belong to this process, and are not part of the table's layout.
+//! Two byte counters for each slot, for the connection log. They belong to this process, and are
+//! not part of the table's layout.
 
 use dataplane::shm::SharedLines;
 use dataplane::sync::{AtomicU64, Ordering};

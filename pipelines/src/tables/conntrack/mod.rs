@@ -1,8 +1,9 @@
-//! The connection tracking (conntrack) table for NAT, load balancing and ACLs. All workers share it,
-//! since replies to a translated packet may arrive on any queue.
+//! The connection tracking (conntrack) table for NAT, load balancing and ACLs. All workers share
+//! it, since replies to a translated packet may arrive on any queue.
 //!
-//! A keyed hash of the client's tuple selects two buckets of eight slots. The backend's packets find
-//! the same slot by the hash of their own tuple, through a reverse index. A bucket has these cache lines:
+//! A keyed hash of the client's tuple selects two buckets of eight slots. The backend's packets
+//! find the same slot by the hash of their own tuple, through a reverse index. A bucket has these
+//! cache lines:
 //!
 //! | lines | contents |
 //! |---|---|
@@ -19,12 +20,12 @@
 //! | connection, side word, index word | the worker that has set the state to *filling* | all workers |
 //! | a connection's last word, for another MAC address | any worker, by compare-and-swap on the word that it saw | all workers |
 //!
-//! Expiry needs no sweep: a state word holds its expiry time, and an expired slot is free. The locks
-//! are only tried. A start and a hot restart begin without any, and a slot that is being filled counts as
-//! free, so a crash leaves neither a lock nor half an entry.
+//! Expiry needs no sweep: a state word holds its expiry time, and an expired slot is free. The
+//! locks are only tried. A start and a hot restart begin without any, and a slot that is being
+//! filled counts as free, so a crash leaves neither a lock nor half an entry.
 //!
-//! For service flows, the tc programs read and write TCP entries like a worker. A change to the layout, the
-//! hash or the order of stores has to be made in `dataplane/xdp/conntrack.h` too.
+//! For service flows, the tc programs read and write TCP entries like a worker. A change to the
+//! layout, the hash or the order of stores has to be made in `dataplane/xdp/conntrack.h` too.
 //!
 //! Ordering: a writer marks the slot as filling before the first word, and as alive after the last.
 //! A reader loads the state before and after, and discards what it read if the version has changed.
@@ -85,7 +86,8 @@ const INDEX_LINES: usize = 2;
 /// Cache lines per bucket.
 const BUCKET_LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
 
-/// Indices of the table's parameters in the shared memory's header ([`SharedLines::notes`]). The caller may use its last four words.
+/// Indices of the table's parameters in the shared memory's header ([`SharedLines::notes`]). The
+/// caller may use its last four words.
 mod notes {
     pub(super) const SEED: usize = 0;
     /// The number of lines after the buckets.
@@ -95,8 +97,8 @@ mod notes {
 /// A slot's position: the bucket index, and the index within the bucket.
 type Slot = (usize, usize);
 
-/// The number of lines for `capacity` connections, 108 bytes each. At capacity, one insertion in two hundred finds
-/// both of its buckets full.
+/// The number of lines for `capacity` connections, 108 bytes each. At capacity, one insertion in
+/// two hundred finds both of its buckets full.
 pub const fn lines_for(capacity: usize) -> usize {
     (capacity * 9).div_ceil(8 * WAYS) * BUCKET_LINES
 }
@@ -132,7 +134,8 @@ impl Found<'_> {
         let mut state = self.state;
         loop {
             let new_state = state.after_event(event, &self.connection, now);
-            // A replay of offloaded packets must not reopen a reset connection: RSTs are never offloaded, so those packets preceded it.
+            // A replay of offloaded packets must not reopen a reset connection: RSTs are never
+            // offloaded, so those packets preceded it.
             if state.phase().is_closed() && probe::is_probing() {
                 return probe::record_closed();
             }
@@ -200,8 +203,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// An empty table over zeroed `lines` ([`lines_for`]). The seed must be random, or remote hosts can choose
-    /// ports that share a bucket.
+    /// An empty table over zeroed `lines` ([`lines_for`]). The seed must be random, or remote hosts
+    /// can choose ports that share a bucket.
     pub fn new(lines: SharedLines, seed: u64) -> Self {
         lines.notes().0[notes::SEED].store(seed, Ordering::Relaxed);
         let table = Self::adopt(lines);
@@ -209,7 +212,8 @@ impl Table {
         table
     }
 
-    /// Adopts an existing table in shared memory. Only one process at a time may add connections, since the locks may be process-local.
+    /// Adopts an existing table in shared memory. Only one process at a time may add connections,
+    /// since the locks may be process-local.
     pub fn adopt(lines: SharedLines) -> Self {
         let header_word = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
         let trailer_lines =
@@ -269,7 +273,8 @@ impl Table {
             })?;
             Some((entry.connection, entry.state.phase()))
         });
-        // Boxed, so that the scan is compiled in this crate. The control plane's crates are optimised for size.
+        // Boxed, so that the scan is compiled in this crate. The control plane's crates are
+        // optimised for size.
         Box::new(entries) as Box<dyn Iterator<Item = _> + Send + Sync>
     }
 
@@ -330,7 +335,8 @@ impl Table {
         self.find_tagged(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
-    /// Calls `visit` for each slot in the hash's buckets that has its tag, and returns the first result.
+    /// Calls `visit` for each slot in the hash's buckets that has its tag, and returns the first
+    /// result.
     #[inline(always)]
     fn find_tagged<R>(&self, hash: Hash, visit: impl Fn(Slot) -> Option<R>) -> Option<R> {
         let tag = hash.tag();
@@ -366,7 +372,8 @@ impl Table {
         states.map(move |(way, state)| ((bucket, way), State(state.load(Ordering::Acquire))))
     }
 
-    /// Reads the connection in a slot, if `state` is unexpired, the slot was not reused meanwhile, and `matches` accepts it.
+    /// Reads the connection in a slot, if `state` is unexpired, the slot was not reused meanwhile,
+    /// and `matches` accepts it.
     #[inline(always)]
     fn live_entry(
         &self,
@@ -388,13 +395,15 @@ impl Table {
         })
     }
 
-    /// The connection in a slot and its current state, unless the slot has been reused since it had `state`.
+    /// The connection in a slot and its current state, unless the slot has been reused since it had
+    /// `state`.
     fn read_if_same(&self, slot: Slot, state: State) -> Option<(Connection, State)> {
         let read @ (_, current) = self.read(slot);
         (current == state || current.is_of_same_connection(state)).then_some(read)
     }
 
-    /// Reads a slot's connection, and then its state, with which the caller detects a concurrent write.
+    /// Reads a slot's connection, and then its state, with which the caller detects a concurrent
+    /// write.
     #[inline(always)]
     fn read(&self, slot: Slot) -> (Connection, State) {
         let remapped_port =

@@ -1,6 +1,7 @@
-//! Keeps flow offload's synthetic packets (probes) from creating conntrack entries, and records which entries they matched.
-//! A probe takes the same walk as a real packet. Its mode is thread-local, which keeps it out of the signatures and the cost of that walk,
-//! but the compiler cannot tell where it matters. **Code that changes state for a packet has to ask here first:**
+//! Keeps flow offload's synthetic packets (probes) from creating conntrack entries, and records
+//! which entries they matched. A probe takes the same walk as a real packet. Its mode is
+//! thread-local, which keeps it out of the signatures and the cost of that walk, but the compiler
+//! cannot tell where it matters. **Code that changes state for a packet has to ask here first:**
 //!
 //! | code | for a probe |
 //! |---|---|
@@ -24,7 +25,8 @@ pub(crate) enum Mode {
     Inspect,
     /// Like `Inspect`, but for predicting a future packet, so the FDB is not refreshed either.
     Forecast,
-    /// The synthetic packet updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
+    /// The synthetic packet updates the phase and expiry of existing entries, on behalf of packets
+    /// that the kernel has forwarded.
     Replay,
 }
 
@@ -45,8 +47,8 @@ pub(crate) fn with_mode<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Drops the current packet if it is a synthetic offload probe. Stages call this before they create a conntrack entry, which a probe must
-/// not do.
+/// Drops the current packet if it is a synthetic offload probe. Stages call this before they create
+/// a conntrack entry, which a probe must not do.
 #[inline]
 pub(crate) fn refuse_new_entry() -> Step {
     if is_probing() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
@@ -67,19 +69,22 @@ pub(crate) fn is_forecasting() -> bool {
     MODE.get() == Some(Mode::Forecast)
 }
 
-/// Records the TCP state of a conntrack entry that the current synthetic packet has matched, and the packet's event.
+/// Records the TCP state of a conntrack entry that the current synthetic packet has matched, and
+/// the packet's event.
 pub(super) fn record_phase(phase: Phase, event: Event) {
     IS_FIRST_SYN_ACK
         .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::Accepted));
     SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || phase != Phase::Open);
 }
 
-/// Whether every conntrack entry that this thread's last read-only synthetic packet matched was established.
+/// Whether every conntrack entry that this thread's last read-only synthetic packet matched was
+/// established.
 pub(crate) fn saw_only_established() -> bool {
     !SAW_UNESTABLISHED.get() && !saw_closed()
 }
 
-/// Whether this thread's last synthetic SYN-ACK matched only conntrack entries that had seen no reply yet.
+/// Whether this thread's last synthetic SYN-ACK matched only conntrack entries that had seen no
+/// reply yet.
 pub(crate) fn was_first_syn_ack() -> bool {
     IS_FIRST_SYN_ACK.get() && !saw_closed()
 }

@@ -1,4 +1,5 @@
-//! How a conntrack entry records the host kernel through which its replies must [return](crate::nat::return_path).
+//! How a conntrack entry records the host kernel through which its replies must
+//! [return](crate::nat::return_path).
 
 use dataplane::ids::MacAddr;
 
@@ -6,7 +7,8 @@ use super::Connection;
 use crate::packet::address::Address;
 use crate::tables::host::alias;
 
-/// The host kernel that a connection's first packet came from. Replies must return through the same kernel.
+/// The host kernel that a connection's first packet came from. Replies must return through the same
+/// kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// This host's kernel, forwarding a local endpoint's packet after DNAT.
@@ -17,7 +19,8 @@ pub(crate) enum Entry {
     Peer(Address),
 }
 
-/// Pseudo MAC addresses that encode an [`Entry`] in a connection's MAC field. Their multicast bit is set, so no endpoint has them.
+/// Pseudo MAC addresses that encode an [`Entry`] in a connection's MAC field. Their multicast bit
+/// is set, so no endpoint has them.
 const LOCAL_PSEUDO_MAC: u64 = 0x0368_6500_0000;
 const GATEWAY_PSEUDO_MAC: u64 = LOCAL_PSEUDO_MAC + 1;
 const PEER_MAC_PREFIX: u64 = 0x0368_6400_0000;

@@ -1,11 +1,12 @@
 //! SNAT port choice, and conntrack lookup for connections that endpoints open to external hosts.
 //! All endpoints share one source address, so the chosen port identifies the connection.
 //!
-//! In the table the external host is the client, the endpoint is the backend, and the service is the
-//! SNAT address and port.
+//! In the table the external host is the client, the endpoint is the backend, and the service is
+//! the SNAT address and port.
 //!
-//! An endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new connection
-//! from the same port only if sequence numbers and timestamps continue, which another endpoint's don't.
+//! An endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new
+//! connection from the same port only if sequence numbers and timestamps continue, which another
+//! endpoint's don't.
 
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::time::Tick;
@@ -16,11 +17,13 @@ use super::return_path::Entry;
 use super::{Connection, Found, IdleTimeout, Inserted, Lookup, Table, Target};
 use crate::packet::address::{Address, Socket};
 
-/// The SNAT port range for an address that is shared with the host: the top 4,096 ports, above Linux's ephemeral range (32,768 to 60,999).
-/// At heddle's own addresses, this range is reserved for its host stack instead.
+/// The SNAT port range for an address that is shared with the host: the top 4,096 ports, above
+/// Linux's ephemeral range (32,768 to 60,999). At heddle's own addresses, this range is reserved
+/// for its host stack instead.
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
-/// The SNAT port range for an address that the host's kernel also connects from: unprivileged ports below the ephemeral range.
+/// The SNAT port range for an address that the host's kernel also connects from: unprivileged ports
+/// below the ephemeral range.
 pub(crate) const LOW_SNAT_PORTS: std::ops::Range<u16> = MIN_UNPRIV_PORT..FIRST_EPHEMERAL_PORT;
 
 const FIRST_SHARED_PORT: u16 = 0xf000;
@@ -31,8 +34,8 @@ pub(super) const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
 pub enum SnatAddress {
     /// The address is shared with a host, so SNAT uses only [`SNAT_PORTS`].
     Shared,
-    /// The address is heddle's alone. An endpoint keeps its source port if that is free, so that a server in
-    /// TIME-WAIT accepts a reused port by its sequence numbers and timestamps (RFC 6191).
+    /// The address is heddle's alone. An endpoint keeps its source port if that is free, so that a
+    /// server in TIME-WAIT accepts a reused port by its sequence numbers and timestamps (RFC 6191).
     Own,
 }
 
@@ -126,7 +129,8 @@ impl Table {
         )
     }
 
-    /// Whether a new SNAT connection can get a source port that no live or recently closed connection uses.
+    /// Whether a new SNAT connection can get a source port that no live or recently closed
+    /// connection uses.
     pub fn has_port(&self, packet: &SnatLookup, snat_address: SnatAddress, now: Tick) -> bool {
         let SnatLookup { protocol, own: endpoint, remote, .. } = *packet;
         self.candidate_ports(packet, snat_address, u16::MAX).any(|port| {
@@ -140,8 +144,8 @@ impl Table {
         })
     }
 
-    /// Adds an SNAT connection whose `service` has the SNAT address. Chooses a port that no other connection to the
-    /// same remote address and port uses.
+    /// Adds an SNAT connection whose `service` has the SNAT address. Chooses a port that no other
+    /// connection to the same remote address and port uses.
     pub fn insert_outbound(
         &self,
         connection: &Connection,
@@ -151,8 +155,9 @@ impl Table {
         self.insert_with_port_mask(connection, snat_address, u16::MAX, now)
     }
 
-    /// Like [`Table::insert_outbound`], but chooses a port below the ephemeral range, for an address that the host's kernel also uses. A
-    /// given client port maps to the same port each time, if that is free.
+    /// Like [`Table::insert_outbound`], but chooses a port below the ephemeral range, for an
+    /// address that the host's kernel also uses. A given client port maps to the same port each
+    /// time, if that is free.
     pub(crate) fn insert_below_ephemeral(&self, connection: &Connection, now: Tick) -> Inserted {
         self.insert_with_port_mask(connection, SnatAddress::Own, FIRST_EPHEMERAL_PORT - 1, now)
     }
@@ -171,7 +176,8 @@ impl Table {
             snat_address,
             mask,
         );
-        // An endpoint can use a bound socket both for a DNATed flow and for a direct one, so the two must differ in the port.
+        // An endpoint can use a bound socket both for a DNATed flow and for a direct one, so the
+        // two must differ in the port.
         let may_keep_port = Entry::of(connection) != Some(Entry::Local);
         let ports = ports.filter(|port| may_keep_port || *port != endpoint.port);
         let with_port = |port| Connection {
@@ -184,7 +190,8 @@ impl Table {
 
     /// The candidate SNAT ports for a connection, each ANDed with `mask`.
     ///
-    /// At heddle's own address, the endpoint's port is tried first, then odd ones: Linux prefers even ports, so others can keep theirs.
+    /// At heddle's own address, the endpoint's port is tried first, then odd ones: Linux prefers
+    /// even ports, so others can keep theirs.
     fn candidate_ports(
         &self,
         packet: &SnatLookup,

@@ -16,7 +16,8 @@ pub enum Phase {
     Filling = 1,
     /// The client has sent a request, and there is no reply yet.
     Opening = 2,
-    /// The backend has sent a SYN-ACK, and the handshake is not complete. Connections of a SYN flood stay in this phase.
+    /// The backend has sent a SYN-ACK, and the handshake is not complete. Connections of a SYN
+    /// flood stay in this phase.
     Answered = 3,
     /// The connection is established.
     Open = 4,
@@ -28,17 +29,20 @@ pub enum Phase {
     BackendDone = 6,
     /// Both ends have sent a FIN, or the connection was reset before it was established.
     Closing = 7,
-    /// The client has reset an established connection. Another packet from the client shows that the RST was forged, and reopens it.
+    /// The client has reset an established connection. Another packet from the client shows that
+    /// the RST was forged, and reopens it.
     #[doc(alias = "ClientReset")]
     ClientGone = 8,
-    /// The backend has reset an established connection. Another packet from the backend shows that the RST was forged, and reopens it.
+    /// The backend has reset an established connection. Another packet from the backend shows that
+    /// the RST was forged, and reopens it.
     #[doc(alias = "BackendReset")]
     BackendGone = 9,
-    /// The backend has retransmitted its SYN-ACK, so the client's ACK was lost or forged. The client's next packet establishes the
-    /// connection.
+    /// The backend has retransmitted its SYN-ACK, so the client's ACK was lost or forged. The
+    /// client's next packet establishes the connection.
     #[doc(alias = "SynAckRetransmitted")]
     Doubted = 10,
-    /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have completed.
+    /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have
+    /// completed.
     DoneDoubted = 11,
 }
 
@@ -92,7 +96,8 @@ impl Event {
     }
 }
 
-/// An extra phase value for UDP and other datagram flows: the last packet was the first reply, so the short timeout still applies.
+/// An extra phase value for UDP and other datagram flows: the last packet was the first reply, so
+/// the short timeout still applies.
 const FIRST_REPLY_PHASE: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
 const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
@@ -147,7 +152,8 @@ impl State {
         self.0 >> 40 == other.0 >> 40 && self.0 >> 32 & 0xff > Phase::Filling as u64
     }
 
-    /// Whether the entry is copied when the table is replaced: it is live, or it has ended and its late packets are still refused.
+    /// Whether the entry is copied when the table is replaced: it is live, or it has ended and its
+    /// late packets are still refused.
     pub(super) fn survives_copy(self, now: Tick) -> bool {
         let is_unanswered = self.phase() == Phase::Opening && self.expiry().age(now) <= LINGER;
         self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
@@ -166,7 +172,8 @@ impl State {
         Self(self.0 & 0xff << 40)
     }
 
-    /// The state after an abort at time `at`. The slot is free, but keeps its hash tag and the time, so that late packets are recognised.
+    /// The state after an abort at time `at`. The slot is free, but keeps its hash tag and the
+    /// time, so that late packets are recognised.
     pub(super) fn to_aborted(self, at: Tick) -> Self {
         Self(self.0 & !0xff_ffff_ffff | u64::from(at.0.max(1)))
     }
@@ -175,7 +182,8 @@ impl State {
         self.phase() == Phase::Vacant && self.expiry().0 != 0
     }
 
-    /// Whether the handshake has completed and at least one direction is still open. The entry may have expired.
+    /// Whether the handshake has completed and at least one direction is still open. The entry may
+    /// have expired.
     pub(super) const fn is_established(self) -> bool {
         matches!(self.phase(), Phase::Open | Phase::ClientDone | Phase::BackendDone)
     }
@@ -207,10 +215,11 @@ impl State {
 
     /// The state after a packet of this connection.
     ///
-    /// Sequence numbers are not tracked, so a reset can be forged. One that its receiver ignores (RFC 5961, 3.2) has
-    /// no lasting effect: the apparent sender's next packet restores the connection, although such a packet alone
-    /// never establishes one. A forged final ACK of a handshake does not last either: the backend ignores it and
-    /// retransmits its SYN-ACK, which only a real client acknowledges (RFC 5961, 4.2).
+    /// Sequence numbers are not tracked, so a reset can be forged. One that its receiver ignores
+    /// (RFC 5961, 3.2) has no lasting effect: the apparent sender's next packet restores the
+    /// connection, although such a packet alone never establishes one. A forged final ACK of a
+    /// handshake does not last either: the backend ignores it and retransmits its SYN-ACK, which
+    /// only a real client acknowledges (RFC 5961, 4.2).
     #[inline(never)]
     pub(super) fn after_event(self, event: Event, connection: &Connection, now: Tick) -> Self {
         let phase = match (self.phase(), event) {
@@ -263,14 +272,16 @@ impl State {
         self.with_timeout(phase as u64, timeout_seconds(phase, connection), now)
     }
 
-    /// The state with this phase and timeout. The expiry is an eighth later than needed, so that most packets need not update it.
+    /// The state with this phase and timeout. The expiry is an eighth later than needed, so that
+    /// most packets need not update it.
     fn with_timeout(self, phase: u64, seconds: u32, now: Tick) -> Self {
         let expiry = now.after(seconds + seconds / 8 + 1);
         Self(self.0 & !0xff_ffff_ffff | phase << 32 | u64::from(expiry.0))
     }
 }
 
-/// Whether a datagram flow has a short timeout until its second exchange, as in Linux. False if its timeout is configured.
+/// Whether a datagram flow has a short timeout until its second exchange, as in Linux. False if its
+/// timeout is configured.
 const fn starts_with_short_timeout(connection: &Connection) -> bool {
     matches!(connection.protocol, protocol::UDP | protocol::ICMP | protocol::ICMPV6)
         && connection.idle.0 == IdleTimeout::UDP.0
@@ -278,8 +289,8 @@ const fn starts_with_short_timeout(connection: &Connection) -> bool {
 
 /// The idle timeout in a phase, in seconds.
 ///
-/// Half-closed TCP connections live as long as established ones. Closed ones live for the client's TIME-WAIT (RFC
-/// 9293, 3.4.2; 60 s in Linux).
+/// Half-closed TCP connections live as long as established ones. Closed ones live for the client's
+/// TIME-WAIT (RFC 9293, 3.4.2; 60 s in Linux).
 #[inline(always)]
 pub(super) const fn timeout_seconds(phase: Phase, connection: &Connection) -> u32 {
     match phase {

@@ -117,14 +117,16 @@ fn clashing_source_ports_are_remapped() {
     assert!(!source_ports.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
     // The client's port is still free at another backend.
     insert_unchanged(&table, connection(socket(5, 1000), 14, 3), Tick(9));
-    // A client keeps its port even if a connection to another backend was remapped to the same number.
+    // A client keeps its port even if a connection to another backend was remapped to the same
+    // number.
     insert_unchanged(&table, connection(socket(5, 1000 | 1 << 14), 15, 3), Tick(9));
     // SCTP's ports are never remapped, since its checksum covers them.
     let sctp = Connection { protocol: protocol::SCTP, ..sample_conn() };
     insert_unchanged(&table, sctp, Tick(9));
     let clashing = Connection { service: socket(2, 80), ..sctp };
     assert_eq!(table.insert(&clashing, Tick(9)), Inserted::Clash);
-    // A closed connection's port is not reused while other ports are free, since the backend may be in TIME-WAIT.
+    // A closed connection's port is not reused while other ports are free, since the backend may be
+    // in TIME-WAIT.
     let closed_entry = Connection { source: source_ports[2], ..connection(socket(5, 1000), 12, 2) };
     apply_events(&table, &closed_entry, &[ClientReset], Tick(9));
     let next_entry = insert_new(&table, connection(socket(5, 1000), 16, 2), Tick(9));
@@ -393,7 +395,8 @@ proptest! {
         let mut now = 0;
         for (host, port, service, backend, pause) in steps {
             now += pause;
-            // Three client ports, and for each the first two substitutes that a clash would give it.
+            // Three client ports, and for each the first two substitutes that a clash would give
+            // it.
             let port = (1 + port / 3) | ((port % 3) << 14);
             let new = as_udp(connection(socket(host, port), 100 + service, 200 + backend));
             // Without a reply, an entry lives for 30 s, plus an eighth, plus 1 s.

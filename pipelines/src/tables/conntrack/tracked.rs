@@ -1,10 +1,13 @@
-//! Filters of the addresses and ports that have NAT state which the configuration does not show: the client of a [return
-//! path](crate::nat::return_path), an endpoint with SNAT, and the backend of a published port without a VIP.
+//! Filters of the addresses and ports that have NAT state which the configuration does not show:
+//! the client of a [return path](crate::nat::return_path), an endpoint with SNAT, and the backend
+//! of a published port without a VIP.
 //!
-//! Those addresses must not get port-wildcard offloaded flows. The address filter is a hash table of expiry times, so it has false
-//! positives. It is process-local, and is rebuilt from inherited entries.
+//! Those addresses must not get port-wildcard offloaded flows. The address filter is a hash table
+//! of expiry times, so it has false positives. It is process-local, and is rebuilt from inherited
+//! entries.
 //!
-//! The port filter has the backend port of every past and present DNAT entry. A packet from any other port is not a reply.
+//! The port filter has the backend port of every past and present DNAT entry. A packet from any
+//! other port is not a reply.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -24,8 +27,9 @@ const SLOT_BITS: u32 = 12;
 /// An address's expiry is rewritten at most once in this many seconds, instead of for every packet.
 const REFRESH_SECONDS: u32 = 60;
 
-/// Whether these are the usual ports of a server's reply: only the destination is ephemeral. In a swarm, every port of every task is a
-/// backend's, so the configuration does not tell a client's port from a server's.
+/// Whether these are the usual ports of a server's reply: only the destination is ephemeral. In a
+/// swarm, every port of every task is a backend's, so the configuration does not tell a client's
+/// port from a server's.
 #[inline(always)]
 pub(crate) const fn are_reply_ports(source: u16, destination: u16) -> bool {
     source < FIRST_EPHEMERAL_PORT && destination >= FIRST_EPHEMERAL_PORT
@@ -38,7 +42,8 @@ pub(super) struct TrackedAddresses {
     /// A counter that is incremented whenever an address is added to the filter.
     generation: AtomicU64,
     backend_ports: Box<PortFilter>,
-    /// The client ports of TCP entries whose requests have [reply ports](are_reply_ports), and how many of those were added.
+    /// The client ports of TCP entries whose requests have [reply ports](are_reply_ports), and how
+    /// many of those were added.
     low_client_ports: Box<PortFilter>,
     low_client_port_count: AtomicU64,
     /// Whether the port filters include the ports of inherited entries.
@@ -69,7 +74,8 @@ impl TrackedAddresses {
             >> (u64::BITS - SLOT_BITS)) as usize]
     }
 
-    /// Adds an entry's ports to the port filters. Call it before the entry becomes visible to lookups.
+    /// Adds an entry's ports to the port filters. Call it before the entry becomes visible to
+    /// lookups.
     #[inline(always)]
     pub(super) fn record_port(&self, kind: Kind, connection: &Connection) {
         if kind != Kind::Dnat {
@@ -103,7 +109,8 @@ impl TrackedAddresses {
 
     /// Adds a connection's address to the filter, or extends its expiry.
     pub(super) fn record(&self, connection: &Connection, now: Tick) {
-        // Twice the timeout is enough, since an entry's expiry is rounded up by less than its timeout.
+        // Twice the timeout is enough, since an entry's expiry is rounded up by less than its
+        // timeout.
         let expiry = now.after(2 * connection.idle.seconds());
         let extend_expiry = |until: &AtomicU32| {
             until.load(Relaxed) < expiry.0
@@ -121,7 +128,8 @@ impl TrackedAddresses {
 }
 
 impl Table {
-    /// Keeps a connection's address in the filter of addresses with NAT state. Call it for every packet of the connection.
+    /// Keeps a connection's address in the filter of addresses with NAT state. Call it for every
+    /// packet of the connection.
     #[inline]
     pub(crate) fn track_address(&self, connection: &Connection, now: Tick) {
         self.tracked_addresses.record(connection, now);
@@ -133,7 +141,8 @@ impl Table {
         self.tracked_addresses.slot(address, false).load(Relaxed) > now.0
     }
 
-    /// Whether an address may be the client of a connection whose replies must return through a host's kernel.
+    /// Whether an address may be the client of a connection whose replies must return through a
+    /// host's kernel.
     #[inline(always)]
     pub(crate) fn has_return_path(&self, address: Address, now: Tick) -> bool {
         self.tracked_addresses.slot(address, true).load(Relaxed) > now.0
@@ -145,7 +154,8 @@ impl Table {
         self.tracked_addresses.local_return_paths_until.load(Relaxed) > now.0
     }
 
-    /// A counter that grows whenever an address is added to the filter of addresses with NAT state; zero if none ever was.
+    /// A counter that grows whenever an address is added to the filter of addresses with NAT state;
+    /// zero if none ever was.
     #[inline(always)]
     pub fn tracking_generation(&self) -> u64 {
         self.tracked_addresses.generation.load(Acquire)
@@ -157,21 +167,24 @@ impl Table {
         self.tracking_generation() + self.tracked_addresses.low_client_port_count.load(Acquire)
     }
 
-    /// Whether a TCP connection may have been opened from this port to an ephemeral one, against [the usual direction](are_reply_ports).
+    /// Whether a TCP connection may have been opened from this port to an ephemeral one, against
+    /// [the usual direction](are_reply_ports).
     pub(crate) fn may_have_low_client_port(&self, port: u16) -> bool {
         let TrackedAddresses { low_client_ports, has_inherited_ports, .. } =
             &self.tracked_addresses;
         !has_inherited_ports.load(Acquire) || low_client_ports.may_contain(port)
     }
 
-    /// A filter of the backend ports of all DNAT entries, live or ended. A packet from any other source port is not a backend's reply.
+    /// A filter of the backend ports of all DNAT entries, live or ended. A packet from any other
+    /// source port is not a backend's reply.
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
         let TrackedAddresses { backend_ports, has_inherited_ports, .. } = &self.tracked_addresses;
         if has_inherited_ports.load(Acquire) { backend_ports } else { &port_filter::ALL }
     }
 
-    /// Rebuilds the address and port filters from inherited entries. The previous process must have stopped adding entries.
+    /// Rebuilds the address and port filters from inherited entries. The previous process must have
+    /// stopped adding entries.
     pub fn rebuild_nat_filters(&self, now: Tick) {
         for (connection, state) in self.entries(now) {
             self.tracked_addresses.record_port(Kind::of_tag(state.tag()), &connection);

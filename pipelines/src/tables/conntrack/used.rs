@@ -1,5 +1,5 @@
-//! A bitmap of the groups of buckets that have ever had an entry. Scans skip the others, whose pages
-//! therefore take no memory.
+//! A bitmap of the groups of buckets that have ever had an entry. Scans skip the others, whose
+//! pages therefore take no memory.
 //!
 //! A bit is set before its first entry is written, and is never cleared.
 

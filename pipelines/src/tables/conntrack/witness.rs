@@ -1,4 +1,5 @@
-//! Snapshots of the conntrack entry states that lookups have seen, with which the flow cache checks that an entry is unchanged.
+//! Snapshots of the conntrack entry states that lookups have seen, with which the flow cache checks
+//! that an entry is unchanged.
 
 use std::cell::Cell;
 
@@ -6,7 +7,8 @@ use dataplane::sync::Ordering;
 
 use super::{BUCKET_LINES, Found, Hint, Table};
 
-/// A conntrack slot and its state at the time of a lookup, with which the flow cache detects that the entry has changed.
+/// A conntrack slot and its state at the time of a lookup, with which the flow cache detects that
+/// the entry has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(C, packed(4))]
 pub struct Witness {

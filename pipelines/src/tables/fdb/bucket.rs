@@ -7,20 +7,20 @@ use dataplane::time::Tick;
 
 use super::{Entry, Key, PortGeneration, Row};
 
-/// Slots per bucket (cache line), which stores all keys first and then the values. Fewer under loom, so that buckets fill and slots are
-/// reused within few steps.
+/// Slots per bucket (cache line), which stores all keys first and then the values. Fewer under
+/// loom, so that buckets fill and slots are reused within few steps.
 pub(super) const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
 
 /// The key word of a slot that was never used.
 pub(super) const EMPTY: u64 = 0;
-/// The key word of a reusable slot in a bucket that was once full, so that lookups must also try the secondary bucket. Like [`RETIRED`], it
-/// cannot equal a valid [`Key`].
+/// The key word of a reusable slot in a bucket that was once full, so that lookups must also try
+/// the secondary bucket. Like [`RETIRED`], it cannot equal a valid [`Key`].
 pub(super) const FREED: u64 = 1;
 /// The key word of a removed entry whose slot cannot be reused until its RCU grace period is over.
 pub(super) const RETIRED: u64 = 2;
 
-/// A slot's value: the port (16 bits), its generation (16), and the time last seen (32). Zero marks a deleted (dead) entry; no live value
-/// is zero, since generations never are.
+/// A slot's value: the port (16 bits), its generation (16), and the time last seen (32). Zero marks
+/// a deleted (dead) entry; no live value is zero, since generations never are.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Value(u64);
 
@@ -75,7 +75,8 @@ impl<'a> Slot<'a> {
         Self { key: &line.0[way % WAYS], value: &line.0[WAYS + way % WAYS] }
     }
 
-    /// Loads the value. Relaxed ordering is enough, since the key was loaded with acquire ordering before.
+    /// Loads the value. Relaxed ordering is enough, since the key was loaded with acquire ordering
+    /// before.
     #[inline(always)]
     pub(super) fn value(self) -> Value {
         Value(self.value.load(Ordering::Relaxed))
@@ -106,7 +107,8 @@ impl<'a> Slot<'a> {
         Some(Row { key, entry: value.entry()?, seen: value.last_seen() })
     }
 
-    /// Removes the key of a deleted entry. The bucket must be locked, so that no worker learns the key into this slot again.
+    /// Removes the key of a deleted entry. The bucket must be locked, so that no worker learns the
+    /// key into this slot again.
     pub(super) fn retire(self) {
         self.key.store(RETIRED, Ordering::Release);
     }
@@ -121,8 +123,9 @@ pub(super) fn slots(line: &Line) -> impl Iterator<Item = Slot<'_>> {
     (0..WAYS).map(|way| Slot::at(line, way))
 }
 
-/// Finds the slot with `key`. The first slot is tested separately, which saves 16 instructions for four of five keys at typical load (but
-/// not in a full table). The other slots are compared without branches.
+/// Finds the slot with `key`. The first slot is tested separately, which saves 16 instructions for
+/// four of five keys at typical load (but not in a full table). The other slots are compared
+/// without branches.
 #[inline(always)]
 pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     if line.0[0].load(Ordering::Acquire) == key.0 {
@@ -135,13 +138,15 @@ pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     (match_mask != 0).then(|| Slot::at(line, match_mask.trailing_zeros() as usize))
 }
 
-/// Whether the bucket has ever been full, so that keys that hash to it may have overflowed to their secondary buckets.
+/// Whether the bucket has ever been full, so that keys that hash to it may have overflowed to their
+/// secondary buckets.
 #[inline(always)]
 pub(super) fn was_ever_full(line: &Line) -> bool {
     line.0[..WAYS].iter().all(|key| key.load(Ordering::Relaxed) != EMPTY)
 }
 
-/// A free slot in the bucket. Previously used slots are preferred, because a bucket without never-used slots makes lookups slower.
+/// A free slot in the bucket. Previously used slots are preferred, because a bucket without
+/// never-used slots makes lookups slower.
 pub(super) fn free_slot(line: &Line) -> Option<Slot<'_>> {
     let find_key_word = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
     find_key_word(FREED).or_else(|| find_key_word(EMPTY))

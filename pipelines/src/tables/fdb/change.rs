@@ -103,8 +103,8 @@ impl Table {
         Learned::Moved { from }
     }
 
-    /// Inserts an entry, or reuses a deleted one with the same key. Locks both of the key's buckets, to exclude concurrent inserts of that
-    /// key and the ageing sweep.
+    /// Inserts an entry, or reuses a deleted one with the same key. Locks both of the key's
+    /// buckets, to exclude concurrent inserts of that key and the ageing sweep.
     fn insert(&self, key: Key, seen_value: Value, limit: u32) -> Learned {
         let hash = self.view().hash(key);
         let first = self.view().primary_index(hash);
@@ -138,8 +138,9 @@ impl Table {
         Learned::New
     }
 
-    /// Evicts an entry of the port with the most entries, if it has at least two more than `port`; a margin of one would let two ports
-    /// evict each other forever. Nothing is evicted while a deleted slot in these two buckets awaits reuse.
+    /// Evicts an entry of the port with the most entries, if it has at least two more than `port`;
+    /// a margin of one would let two ports evict each other forever. Nothing is evicted while a
+    /// deleted slot in these two buckets awaits reuse.
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));

@@ -86,8 +86,8 @@ fn loom_concurrent_moves_leave_one_entry() {
     });
 }
 
-/// Either of two concurrent moves may trigger damping. The address then returns to its original port, and is counted
-/// there.
+/// Either of two concurrent moves may trigger damping. The address then returns to its original
+/// port, and is counted there.
 #[test]
 fn loom_flapping_address_returns_to_its_port() {
     loom::model(|| {
@@ -111,7 +111,8 @@ fn loom_flapping_address_returns_to_its_port() {
     });
 }
 
-/// Two MAC addresses compete for one move record. Neither may be damped because of the other's moves.
+/// Two MAC addresses compete for one move record. Neither may be damped because of the other's
+/// moves.
 #[test]
 fn loom_one_macs_moves_never_damp_another_mac() {
     loom::model(|| {
@@ -166,7 +167,8 @@ fn loom_refreshed_entry_is_not_swept() {
     });
 }
 
-/// The race between refresh and sweep, with the threads swapped: loom prunes different interleavings depending on which thread runs first.
+/// The race between refresh and sweep, with the threads swapped: loom prunes different
+/// interleavings depending on which thread runs first.
 #[test]
 fn loom_entry_swept_during_a_refresh_is_learned_again() {
     loom::model(|| {
@@ -178,7 +180,8 @@ fn loom_entry_swept_during_a_refresh_is_learned_again() {
     });
 }
 
-/// Looks up a MAC address with a worker's possibly outdated tables, and checks that it never gets an entry of network `RED`.
+/// Looks up a MAC address with a worker's possibly outdated tables, and checks that it never gets
+/// an entry of network `RED`.
 fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     if let Some(entry) = table.lookup(key(BLUE, 1), Tick(9), AGEING) {
         assert_eq!(entry, at(1), "another key's value");
@@ -186,7 +189,8 @@ fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     }
 }
 
-/// Port 1 moves from network `BLUE` to network `RED`, where a new MAC address reuses the FDB slot of the old one.
+/// Port 1 moves from network `BLUE` to network `RED`, where a new MAC address reuses the FDB slot
+/// of the old one.
 fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Table>) {
     let next_generation = PortGeneration::FIRST.next();
     let mut sweeper = Sweeper::new(table.clone());

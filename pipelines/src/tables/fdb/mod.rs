@@ -2,10 +2,11 @@
 //! shared by all workers (IEEE 802.1Q-2018, 8.8). Addresses of configured endpoints and of other
 //! hosts are not here; the control plane publishes those.
 //!
-//! A bucket is one cache line of four slots. A slot has a key word (segment and MAC) and a value word (port, its
-//! generation, tick). A key is in its primary bucket, or in its secondary one if the primary was full at insertion.
-//! Both follow from a hash with a random seed, since attackers choose the keys. In the common case, a lookup or a
-//! refresh loads a key and a value from one line, and stores nothing.
+//! A bucket is one cache line of four slots. A slot has a key word (segment and MAC) and a value
+//! word (port, its generation, tick). A key is in its primary bucket, or in its secondary one if
+//! the primary was full at insertion. Both follow from a hash with a random seed, since attackers
+//! choose the keys. In the common case, a lookup or a refresh loads a key and a value from one
+//! line, and stores nothing.
 //!
 //! # Writers, readers and reclamation
 //!
@@ -22,10 +23,10 @@
 //! only tried: on failure a later frame retries. They lie outside the shared lines, so that no lock
 //! outlives its process. The counts have lines of their own.
 //!
-//! A removed entry passes through three states. *Dead*: the value is zero, lookups miss, and learning the address
-//! again revives it in place. *Retired*: the key is gone too, but the value stays zero, because a worker that matched
-//! the key may be about to load it. *Free*: every worker has since been between two batches, so none still holds the
-//! key.
+//! A removed entry passes through three states. *Dead*: the value is zero, lookups miss, and
+//! learning the address again revives it in place. *Retired*: the key is gone too, but the value
+//! stays zero, because a worker that matched the key may be about to load it. *Free*: every worker
+//! has since been between two batches, so none still holds the key.
 //!
 //! Required ordering:
 //!
@@ -41,9 +42,10 @@
 //!
 //! # Resistance to MAC flooding
 //!
-//! The table never grows, and each port has an entry limit. When both buckets of a new key are full, an entry of the
-//! port with the most entries is evicted, and only for a port with fewer. So a flooding port evicts only its own
-//! entries. A flapping address is held at its original port ([`MOVES`]).
+//! The table never grows, and each port has an entry limit. When both buckets of a new key are
+//! full, an entry of the port with the most entries is evicted, and only for a port with fewer. So
+//! a flooding port evicts only its own entries. A flapping address is held at its original port
+//! ([`MOVES`]).
 
 use std::num::NonZeroU16;
 #[cfg(not(loom))]
@@ -79,8 +81,8 @@ pub(crate) use view::View;
 /// The shared-memory layout of an FDB.
 pub const LAYOUT: Layout = Layout { name: *b"heddlFDB", version: 1 };
 
-/// The number of lines for `capacity` entries, 40 bytes each. With 2.5 slots per entry, at capacity 0.1 % of
-/// addresses find both buckets full, and 2 % are in their secondary bucket.
+/// The number of lines for `capacity` entries, 40 bytes each. With 2.5 slots per entry, at capacity
+/// 0.1 % of addresses find both buckets full, and 2 % are in their secondary bucket.
 pub const fn lines_for(capacity: u32) -> usize {
     (capacity as usize * 5).div_ceil(2 * bucket::WAYS) + 1
 }
@@ -94,8 +96,8 @@ impl Key {
     /// A key that no MAC address has.
     pub(crate) const NONE: Self = Self(0);
 
-    /// The key of a unicast MAC address. `None` for group addresses and for [`SegmentId::NONE`], which are never
-    /// learned.
+    /// The key of a unicast MAC address. `None` for group addresses and for [`SegmentId::NONE`],
+    /// which are never learned.
     #[inline(always)]
     pub const fn new(segment: SegmentId, mac: MacAddr) -> Option<Self> {
         Self::of_word(segment, mac.to_u64())
@@ -111,7 +113,8 @@ impl Key {
         Some(Self((segment.0 as u64) << 48 | mac))
     }
 
-    /// Like [`Key::of_word`] without its checks: the MAC address must be unicast and the segment valid.
+    /// Like [`Key::of_word`] without its checks: the MAC address must be unicast and the segment
+    /// valid.
     #[inline(always)]
     pub(crate) const fn of_unicast(segment: SegmentId, mac: u64) -> Self {
         debug_assert!(Self::of_word(segment, mac).is_some());
@@ -146,7 +149,8 @@ impl Key {
     }
 }
 
-/// A counter of how often a port number has been reused, which identifies FDB entries of an earlier port as stale. It is never zero.
+/// A counter of how often a port number has been reused, which identifies FDB entries of an earlier
+/// port as stale. It is never zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct PortGeneration(NonZeroU16);
@@ -169,7 +173,8 @@ impl PortGeneration {
         self.0.get()
     }
 
-    /// The next generation. Wrapping after 65,535 is harmless, since the FDB is swept before each reuse of a port number.
+    /// The next generation. Wrapping after 65,535 is harmless, since the FDB is swept before each
+    /// reuse of a port number.
     pub const fn next(self) -> Self {
         match self.0.checked_add(1) {
             Some(number) => Self(number),
@@ -178,8 +183,8 @@ impl PortGeneration {
     }
 }
 
-/// The port on which a MAC address was learned. If the port's generation has changed since, the entry is stale: treat
-/// it as absent.
+/// The port on which a MAC address was learned. If the port's generation has changed since, the
+/// entry is stale: treat it as absent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Entry {
     /// The port.
@@ -214,14 +219,16 @@ pub enum Learned {
         /// The previous port.
         from: PortId,
     },
-    /// The address is flapping. It stays at its original port, and its frames from other ports must be dropped.
+    /// The address is flapping. It stays at its original port, and its frames from other ports must
+    /// be dropped.
     Damped {
         /// The port at which the address is held.
         at: PortId,
         /// The end of the hold time.
         until: Tick,
     },
-    /// The buckets were full, and an entry of the port `from` was evicted. A later frame will find room.
+    /// The buckets were full, and an entry of the port `from` was evicted. A later frame will find
+    /// room.
     Evicted {
         /// The port that lost an entry.
         from: PortId,
@@ -255,8 +262,9 @@ pub struct Table {
 }
 
 impl Table {
-    /// Creates an empty table over zeroed `lines` ([`lines_for`]), for port numbers below `ports`. The seed must be
-    /// random, or attackers can choose addresses that share a bucket. It is stored in the lines' notes.
+    /// Creates an empty table over zeroed `lines` ([`lines_for`]), for port numbers below `ports`.
+    /// The seed must be random, or attackers can choose addresses that share a bucket. It is stored
+    /// in the lines' notes.
     ///
     /// # Errors
     ///
@@ -267,8 +275,8 @@ impl Table {
         Ok(table)
     }
 
-    /// As [`Table::new`], with zeroed shared lines for the counts ([`count_lines_for`]), so that another process can
-    /// adopt the table.
+    /// As [`Table::new`], with zeroed shared lines for the counts ([`count_lines_for`]), so that
+    /// another process can adopt the table.
     ///
     /// # Errors
     ///
@@ -284,8 +292,8 @@ impl Table {
         Self::adopt(lines, counts)
     }
 
-    /// Adopts the table that is already on these lines. Only one process at a time may change it, or read it while
-    /// slots are recycled, since locks and grace periods are per process.
+    /// Adopts the table that is already on these lines. Only one process at a time may change it,
+    /// or read it while slots are recycled, since locks and grace periods are per process.
     ///
     /// # Errors
     ///
@@ -307,7 +315,8 @@ impl Table {
         self.lines.collapse(huge_pages);
     }
 
-    /// The descriptors of the table and of its counts, for a hot restart; `None` for a table on the heap.
+    /// The descriptors of the table and of its counts, for a hot restart; `None` for a table on the
+    /// heap.
     #[cfg(not(loom))]
     pub fn files(&self) -> Option<[BorrowedFd<'_>; 2]> {
         Some([self.lines.fd()?, self.counts.lines.fd()?])
@@ -319,8 +328,8 @@ impl Table {
         self.view().prefetch(key);
     }
 
-    /// The port on which `key` was seen in the last `ageing` seconds. The caller must compare the entry's generation
-    /// with the port's.
+    /// The port on which `key` was seen in the last `ageing` seconds. The caller must compare the
+    /// entry's generation with the port's.
     #[inline(always)]
     pub fn lookup(&self, key: Key, now: Tick, ageing: u32) -> Option<Entry> {
         self.view().lookup(key, now, ageing)
@@ -363,7 +372,8 @@ impl Table {
         self.len_on_ports_below(usize::MAX)
     }
 
-    /// The number of entries on the ports with numbers below `ports`. It takes time in proportion to `ports`.
+    /// The number of entries on the ports with numbers below `ports`. It takes time in proportion
+    /// to `ports`.
     pub fn len_on_ports_below(&self, ports: usize) -> usize {
         let counts = self.counts.iter().take(ports).map(|count| count.load(Ordering::Relaxed));
         usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)

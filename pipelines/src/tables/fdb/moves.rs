@@ -1,14 +1,16 @@
 //! MAC move damping: counts recent moves of learned addresses, and holds those that flap.
 //!
-//! An address that moves [`MOVES`] times within [`WINDOW`] seconds is a duplicate, or there is a loop (RFC 7432,
-//! 15.1). It then returns to the port that it had before the first move, and is held there for [`HOLD`] seconds.
+//! An address that moves [`MOVES`] times within [`WINDOW`] seconds is a duplicate, or there is a
+//! loop (RFC 7432, 15.1). It then returns to the port that it had before the first move, and is
+//! held there for [`HOLD`] seconds.
 //!
-//! Deviations: the RFC's window of 180 s would also count repeated failovers of a virtual MAC address. And it leaves ending the hold
-//! to an operator; here the hold expires, and ends early once the address is no longer seen on its port.
+//! Deviations: the RFC's window of 180 s would also count repeated failovers of a virtual MAC
+//! address. And it leaves ending the hold to an operator; here the hold expires, and ends early
+//! once the address is no longer seen on its port.
 //!
-//! The records are not in shared memory, since they cover only the last minutes. Their number is fixed, in sets of
-//! four. A new record replaces an expired one, or else the one with the fewest moves, but never one that holds an
-//! address. A move that finds no record is not counted.
+//! The records are not in shared memory, since they cover only the last minutes. Their number is
+//! fixed, in sets of four. A new record replaces an expired one, or else the one with the fewest
+//! moves, but never one that holds an address. A move that finds no record is not counted.
 //!
 //! | word | writer | readers |
 //! |---|---|---|
@@ -16,9 +18,10 @@
 //! | state, to *claimed* | a worker that gives the record to another key, the same way | all workers |
 //! | key; state, *claimed* to one | the worker that claimed it | all workers |
 //!
-//! Required ordering: a worker that claims a record stores the key before the state, and a reader loads the state
-//! before the key. Otherwise a key could see its successor's state, and be held for that key's moves. The opposite, a
-//! new key with the old state, is harmless: that state held no address, and replacing it fails.
+//! Required ordering: a worker that claims a record stores the key before the state, and a reader
+//! loads the state before the key. Otherwise a key could see its successor's state, and be held for
+//! that key's moves. The opposite, a new key with the old state, is harmless: that state held no
+//! address, and replacing it fails.
 
 use dataplane::ids::PortId;
 use dataplane::sync::{AtomicU64, Ordering};
@@ -26,8 +29,8 @@ use dataplane::time::Tick;
 
 use super::{Entry, Key, PortGeneration};
 
-/// The number of moves within the window that triggers a hold; the last of them is refused. Smaller under loom, to
-/// reach it in few steps.
+/// The number of moves within the window that triggers a hold; the last of them is refused. Smaller
+/// under loom, to reach it in few steps.
 pub const MOVES: u32 = if cfg!(loom) { 2 } else { 5 };
 /// The length of the window in which moves are counted, in seconds.
 pub const WINDOW: u32 = 2;
@@ -36,7 +39,8 @@ pub const HOLD: u32 = 30;
 
 /// The number of records per hash bucket.
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
-/// The number of hash buckets, sized to exceed the 2,048 addresses that two ports of an attacker can learn by default.
+/// The number of hash buckets, sized to exceed the 2,048 addresses that two ports of an attacker
+/// can learn by default.
 const BUCKETS: usize = if cfg!(loom) { 1 } else { 4096 };
 
 /// The hash table of recent MAC moves: 256 KiB.
@@ -80,7 +84,8 @@ impl Moves {
                     until: held_state.hold_end(now),
                 };
             }
-            // The compare-and-swap failed because another worker updated or reassigned the record, so retry.
+            // The compare-and-swap failed because another worker updated or reassigned the record,
+            // so retry.
         }
         MoveDecision::Allowed
     }
@@ -92,7 +97,8 @@ impl Moves {
         }
     }
 
-    /// Counts a completed move away from `from`. If the address was frozen at its original port meanwhile, returns that port.
+    /// Counts a completed move away from `from`. If the address was frozen at its original port
+    /// meanwhile, returns that port.
     #[must_use]
     pub(super) fn record_move(&self, key: Key, hash: u64, from: Entry, now: Tick) -> Option<Entry> {
         for _ in 0..MAX_RETRIES {
@@ -138,7 +144,8 @@ impl Moves {
         })
     }
 
-    /// The bucket of move records for a hash. It uses other hash bits than those that select the buckets of a small FDB.
+    /// The bucket of move records for a hash. It uses other hash bits than those that select the
+    /// buckets of a small FDB.
     fn bucket_of(&self, hash: u64) -> &[Record; WAYS] {
         let hash_bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
         &self.0[hash_bits % self.0.len()]
@@ -161,13 +168,14 @@ impl Record {
 /// A bound on the workers that compete for one key, and so on compare-and-swap retries.
 pub(super) const MAX_RETRIES: usize = 8;
 
-/// A state word: the address's original port (16 bits) and its generation (16), the number of moves (4), and the
-/// start of the window or of the hold (28).
+/// A state word: the address's original port (16 bits) and its generation (16), the number of moves
+/// (4), and the start of the window or of the hold (28).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct State(u64);
 
 impl State {
-    /// The state of an unused record. A real state is never zero or one, because its port generation is nonzero.
+    /// The state of an unused record. A real state is never zero or one, because its port
+    /// generation is nonzero.
     const VACANT: Self = Self(0);
     /// The record is being reassigned to another key.
     const CLAIMED: Self = Self(1);
@@ -217,8 +225,8 @@ impl State {
         self.0 as u32 & Self::TICK_MASK
     }
 
-    /// The seconds since the window or the hold began, modulo 2^28. A slightly negative age, from clock skew between workers, counts as
-    /// zero.
+    /// The seconds since the window or the hold began, modulo 2^28. A slightly negative age, from
+    /// clock skew between workers, counts as zero.
     fn age(self, now: Tick) -> u32 {
         let age = now.0.wrapping_sub(self.start_tick()) & Self::TICK_MASK;
         if age > Self::TICK_MASK - HOLD { 0 } else { age }

@@ -7,8 +7,8 @@ use super::bucket::{self, EMPTY, FREED, Slot, Value, WAYS};
 use super::{Row, Table};
 use crate::tables::locks::Locks;
 
-/// FDB slots that were removed and await their grace period. Start one (`Publication::advance`) after the sweep, and recycle the slots when
-/// it is over. Dropping this value leaks them.
+/// FDB slots that were removed and await their grace period. Start one (`Publication::advance`)
+/// after the sweep, and recycle the slots when it is over. Dropping this value leaks them.
 #[must_use = "slots that are not recycled are lost to the table"]
 #[derive(Debug, Default)]
 pub struct Retired(Vec<u32>);
@@ -37,8 +37,9 @@ impl Sweeper {
         Self { table, next_bucket: 0 }
     }
 
-    /// Visits the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries that `keep` rejects, and
-    /// retires their slots and those of evicted entries. An entry that is refreshed concurrently stays.
+    /// Visits the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries that
+    /// `keep` rejects, and retires their slots and those of evicted entries. An entry that is
+    /// refreshed concurrently stays.
     pub fn sweep(&mut self, buckets: usize, mut keep: impl FnMut(&Row) -> bool) -> Retired {
         let mut retired = Retired::default();
         for _ in 0..buckets.min(self.buckets()) {
@@ -72,8 +73,8 @@ impl Sweeper {
         self.table.mark_deleted(slot, Value::new(row.entry, row.seen));
     }
 
-    /// Removes the keys of the deleted entries in the current bucket, and queues their slots for reuse. If a worker is inserting there, the
-    /// next sweep does it.
+    /// Removes the keys of the deleted entries in the current bucket, and queues their slots for
+    /// reuse. If a worker is inserting there, the next sweep does it.
     fn retire_deleted(&self, retired: &mut Retired) {
         let line = &self.table.lines[self.next_bucket];
         let is_dead = |slot: &Slot<'_>| slot.key().is_some() && !slot.value().is_alive();
@@ -88,8 +89,8 @@ impl Sweeper {
         }
     }
 
-    /// Frees a slot. If the bucket has never been full, none of its keys is in a secondary bucket, so the slot can
-    /// become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
+    /// Frees a slot. If the bucket has never been full, none of its keys is in a secondary bucket,
+    /// so the slot can become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
     fn free_slot(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
         let guard = Locks(&self.table.locks).try_lock(bucket);

@@ -210,7 +210,8 @@ fn mac_flood_does_not_evict_the_entries_of_other_ports() {
     assert!((0..67).all(|n| table.lookup(key(n), Tick(1), AGEING) == Some(at(1))));
     assert_eq!(table.slots(), slots);
 
-    // Other ports can still learn: an address evicts a flood entry in one round, and is inserted after the next sweep.
+    // Other ports can still learn: an address evicts a flood entry in one round, and is inserted
+    // after the next sweep.
     let mut hosts: Vec<_> = (200..267).collect();
     for _ in 0..8 {
         hosts.retain(|&host| table.learn(key(host), at(2), Tick(1), NO_LIMIT) != Learned::New);
@@ -275,7 +276,8 @@ struct Model {
 
 impl Model {
     fn new(lines: usize, mac_limit: u32) -> Self {
-        // The clock starts just before the tick counter wraps, so that some runs cross the wraparound.
+        // The clock starts just before the tick counter wraps, so that some runs cross the
+        // wraparound.
         let (now, generations) = (Tick(u32::MAX - 500), [PortGeneration::FIRST; 5]);
         Self { table: table(lines, 5), mac_limit, now, generations, learned: HashMap::new() }
     }
@@ -321,7 +323,8 @@ impl Model {
         self.learned.insert(host, (entry, self.now));
     }
 
-    /// Checks that exactly one address was evicted, from a port that had at least two more entries than the learning port.
+    /// Checks that exactly one address was evicted, from a port that had at least two more entries
+    /// than the learning port.
     fn check_eviction(&mut self, from: PortId, learner_len: u32) {
         assert!(self.table.port_len(from) > learner_len);
         let keys: Vec<_> = self.table.iter().map(|row| row.key).collect();

@@ -7,8 +7,8 @@ use dataplane::time::Tick;
 use super::bucket::{self, Slot, Value};
 use super::{Entry, Key};
 
-/// A copy of the [`Table`](super::Table) fields that lookups need. A loop can keep the copy in registers, whereas it would have to reload
-/// the table's fields after each acquire load.
+/// A copy of the [`Table`](super::Table) fields that lookups need. A loop can keep the copy in
+/// registers, whereas it would have to reload the table's fields after each acquire load.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'t> {
     pub(super) lines: &'t [Line],
@@ -44,7 +44,8 @@ impl<'t> View<'t> {
         }
     }
 
-    /// Hashes a key by folded multiplication with a secret odd number. Both halves of the result depend on all bits of the key.
+    /// Hashes a key by folded multiplication with a secret odd number. Both halves of the result
+    /// depend on all bits of the key.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "the halves of the product are folded")]
     pub(super) fn hash(self, key: Key) -> u64 {

@@ -1,21 +1,23 @@
 //! A Maglev table of few candidates as a formula and a list of exceptions.
 //!
-//! A slot goes to the candidate that reaches it first. Candidates of equal weight advance through their
-//! permutations at nearly the same speed, so that is nearly always the one for which the slot has the lowest
-//! *rank*. With weights, a candidate has passed the share `p` of its permutation at a time proportional to
-//! `-log(1 - p) / weight`, as in weighted rendezvous hashing.
+//! A slot goes to the candidate that reaches it first. Candidates of equal weight advance through
+//! their permutations at nearly the same speed, so that is nearly always the one for which the slot
+//! has the lowest *rank*. With weights, a candidate has passed the share `p` of its permutation at
+//! a time proportional to `-log(1 - p) / weight`, as in weighted rendezvous hashing.
 //!
-//! The exceptions come from a comparison with the filled table, so the formula determines only the size. On average
-//! there are 14 of them for 2 candidates, 54 for 3, and 900 for 32.
+//! The exceptions come from a comparison with the filled table, so the formula determines only the
+//! size. On average there are 14 of them for 2 candidates, 54 for 3, and 900 for 32.
 
 use std::sync::Arc;
 
 use super::{Permutation, RING_SIZE, SLOT_COUNT};
 
-/// The maximum number of backends in a compact table. A lookup takes about ten instructions per backend.
+/// The maximum number of backends in a compact table. A lookup takes about ten instructions per
+/// backend.
 const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 5;
-/// The maximum number of mispredicted slots in a compact table. With more, the full table is smaller.
+/// The maximum number of mispredicted slots in a compact table. With more, the full table is
+/// smaller.
 const MAX_EXCEPTIONS: usize = RING_SIZE / 2;
 /// The number of slots whose ranks are computed at once, with SIMD instructions.
 const SIMD_LANES: u32 = 16;
@@ -23,24 +25,27 @@ const SIMD_LANES: u32 = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Compact {
     rankings: Arc<[Ranking]>,
-    /// The sorted slots for which the formula picks the wrong backend. Each word has the slot, and in its lowest bits the index of the
-    /// right backend.
+    /// The sorted slots for which the formula picks the wrong backend. Each word has the slot, and
+    /// in its lowest bits the index of the right backend.
     slot_overrides: Arc<[u32]>,
 }
 
-/// The inverse of a backend's [`Permutation`]: it gives each slot's rank in that backend's order of preference.
+/// The inverse of a backend's [`Permutation`]: it gives each slot's rank in that backend's order of
+/// preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ranking {
     backend_index: u16,
     /// The rank of slot 0 in this backend's permutation. Each further slot adds `rank_step`.
     first_rank: u32,
     rank_step: u32,
-    /// The smallest weight of all backends divided by this backend's, in 16.16 fixed point. `None` if all weights are equal.
+    /// The smallest weight of all backends divided by this backend's, in 16.16 fixed point. `None`
+    /// if all weights are equal.
     inverse_weight: Option<u32>,
 }
 
 impl Compact {
-    /// Compresses the full Maglev table `owners`; `None` if it has too many backends or mispredicted slots.
+    /// Compresses the full Maglev table `owners`; `None` if it has too many backends or
+    /// mispredicted slots.
     pub(super) fn compress(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
         if permutations.len() > MAX_CANDIDATES {
             return None;
@@ -90,8 +95,8 @@ impl Ranking {
         (self.first_rank + mul_mod(slot, self.rank_step)) % SLOT_COUNT
     }
 
-    /// Estimates when this backend would reach `rank` while the Maglev table is filled. `index` is packed into the low bits, and the result
-    /// is below 2^31.
+    /// Estimates when this backend would reach `rank` while the Maglev table is filled. `index` is
+    /// packed into the low bits, and the result is below 2^31.
     #[inline(always)]
     fn claim_time(self, rank: u32, index: u32) -> u32 {
         let time = self.inverse_weight.map_or(rank, |inverse_weight| {
@@ -149,12 +154,14 @@ fn mul_mod(a: u32, b: u32) -> u32 {
     u32::try_from(u64::from(a) * u64::from(b) % u64::from(SLOT_COUNT)).unwrap_or_default()
 }
 
-/// The inverse modulo the Maglev table's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
+/// The inverse modulo the Maglev table's size: by Fermat's little theorem, `x` to the power of
+/// 2^16 - 1.
 fn inverse_mod(x: u32) -> u32 {
     (1..16).fold(x, |power, _| mul_mod(mul_mod(power, power), x))
 }
 
-/// The binary logarithm in 16.16 fixed point, with an error of about 10 units: linear between powers of two, with a polynomial correction.
+/// The binary logarithm in 16.16 fixed point, with an error of about 10 units: linear between
+/// powers of two, with a polynomial correction.
 #[inline(always)]
 fn log2(x: u32) -> u64 {
     const FIXED_ONE: u64 = 1 << 16;

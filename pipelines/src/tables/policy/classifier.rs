@@ -30,7 +30,8 @@ pub(super) struct Classifier {
 const CHUNK_RULES: usize = 512;
 type Chunk = [u64; CHUNK_RULES / 64];
 
-/// The lookup table for one match field: the start of each value range, and the indices of that range's rule bitmaps.
+/// The lookup table for one match field: the start of each value range, and the indices of that
+/// range's rule bitmaps.
 #[derive(Debug, Default)]
 struct Dimension {
     range_starts: Vec<u128>,
@@ -67,7 +68,8 @@ impl Classifier {
         }
     }
 
-    /// Copies the hit counts from `previous`, if its rules differ from these only in their addresses.
+    /// Copies the hit counts from `previous`, if its rules differ from these only in their
+    /// addresses.
     pub(super) fn count_on(&self, previous: &Self) {
         let without_addresses = |rule: &Rule| {
             let has_addresses = [&rule.from, &rule.to].map(Option::is_some);
@@ -127,7 +129,8 @@ impl Dimension {
     }
 }
 
-/// The ranges of direction and protocol that a rule matches. A rule with addresses or ports matches only IP.
+/// The ranges of direction and protocol that a rule matches. A rule with addresses or ports matches
+/// only IP.
 fn protocol_ranges(rule: &Rule) -> Vec<(u128, u128)> {
     let needs_ip = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
     let (first, last) = match rule.protocol {
@@ -192,7 +195,8 @@ impl DimensionBuilder {
     fn chunk_index(&mut self, chunk: Chunk) -> u32 {
         *self.chunk_indices.entry(chunk).or_insert_with(|| {
             self.chunks.push(chunk);
-            // The conversion cannot fail: there are at most four bitmaps per address or port range of a rule.
+            // The conversion cannot fail: there are at most four bitmaps per address or port range
+            // of a rule.
             u32::try_from(self.chunks.len() - 1).unwrap_or(0)
         })
     }
@@ -279,7 +283,8 @@ mod tests {
             flows in prop::collection::vec(flow(), 67),
             unmatched_count in prop_oneof![Just(0usize), Just(509), Just(1_030)],
         ) {
-            // Prepend rules that never match, so that the real rules lie beyond the first bitmap chunk.
+            // Prepend rules that never match, so that the real rules lie beyond the first bitmap
+            // chunk.
             let unmatched = Rule {
                 allows: false, direction: None, protocol: Some(67), from: None, to: None, ports: None,
             };

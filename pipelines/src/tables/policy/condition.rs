@@ -1,4 +1,5 @@
-//! The parts of a rule that depend on other objects: sets of containers and of addresses, and resolved domains.
+//! The parts of a rule that depend on other objects: sets of containers and of addresses, and
+//! resolved domains.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::RangeInclusive;
@@ -109,7 +110,8 @@ impl AddressSet {
     pub fn share(self, allows: bool) -> SharedSet {
         let mut hasher = DefaultHasher::new();
         if allows {
-            // Unknown addresses change no verdict of such a rule, so tracked flows stay valid when a container starts.
+            // Unknown addresses change no verdict of such a rule, so tracked flows stay valid when
+            // a container starts.
             (&self.members, &self.masqueraded, &self.published).hash(&mut hasher);
         } else {
             self.hash(&mut hasher);

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use crate::packet::address::{Address, network_and_mask, to_bits};
 
-/// A set of addresses as sorted ranges that neither touch nor overlap. IPv4 addresses are mapped (RFC 4291, 2.5.5.2).
+/// A set of addresses as sorted ranges that neither touch nor overlap. IPv4 addresses are mapped
+/// (RFC 4291, 2.5.5.2).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Ranges(pub(super) Vec<(u128, u128)>);
 

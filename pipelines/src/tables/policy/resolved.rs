@@ -1,7 +1,8 @@
 //! The pairs of a domain and an address that DNS has given to one endpoint.
 //!
-//! A slot is one word: 63 bits of a keyed hash of the pair, and a bit that workers set when a new flow uses it. One thread at a time
-//! inserts and removes. It inserts before it sends the DNS response, so the endpoint's first packet finds the pair.
+//! A slot is one word: 63 bits of a keyed hash of the pair, and a bit that workers set when a new
+//! flow uses it. One thread at a time inserts and removes. It inserts before it sends the DNS
+//! response, so the endpoint's first packet finds the pair.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::AtomicU64;

@@ -1,5 +1,6 @@
-//! A compiled ACL. Its classifier has what the rules themselves state. What changes with other objects is in [`Condition`]s, which are
-//! checked for each rule that the classifier finds, so a new container recompiles no classifier.
+//! A compiled ACL. Its classifier has what the rules themselves state. What changes with other
+//! objects is in [`Condition`]s, which are checked for each rule that the classifier finds, so a
+//! new container recompiles no classifier.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ pub struct Rules {
 pub struct Binding {
     /// Whether verdicts take effect.
     pub mode: Mode,
-    /// Set for an endpoint whose policy is not basic. It tells its flows from those of earlier owners of its port and address.
+    /// Set for an endpoint whose policy is not basic. It tells its flows from those of earlier
+    /// owners of its port and address.
     pub owner: Option<u64>,
     /// The network's ACL with this endpoint's conditions, in place of the one in the tables.
     pub network: Option<Arc<Rules>>,
@@ -53,8 +55,8 @@ pub enum Mode {
     Observe,
 }
 
-/// Identifies the domain that has allowed a flow; zero for none. It is kept in the flow's conntrack entry, so that the flow outlives
-/// the resolved address.
+/// Identifies the domain that has allowed a flow; zero for none. It is kept in the flow's conntrack
+/// entry, so that the flow outlives the resolved address.
 pub(crate) type DomainTag = u16;
 
 impl Rules {
@@ -64,7 +66,8 @@ impl Rules {
         Self::assemble(classifier, Vec::new(), Binding::default())
     }
 
-    /// The same rules and hit counters, with these further conditions for each rule, for one endpoint.
+    /// The same rules and hit counters, with these further conditions for each rule, for one
+    /// endpoint.
     #[must_use]
     pub fn bind(&self, conditions: Vec<Vec<Condition>>, binding: Binding) -> Self {
         Self::assemble(Arc::clone(&self.classifier), conditions, binding)
@@ -78,7 +81,8 @@ impl Rules {
         if conditions.iter().all(Vec::is_empty) {
             conditions = Vec::new();
         }
-        // Basic ACLs have the hash of version 0.3.0, whose tracked flows then stay valid across an upgrade.
+        // Basic ACLs have the hash of version 0.3.0, whose tracked flows then stay valid across an
+        // upgrade.
         let mut edition = if classifier.rules.is_empty() { 0 } else { classifier.rules_hash };
         if binding.owner.is_some() || !conditions.is_empty() {
             let mut hasher = DefaultHasher::new();
@@ -97,7 +101,8 @@ impl Rules {
         self.edition
     }
 
-    /// The bits of a conntrack entry's MAC address that hold the hash. The others hold the [`DomainTag`].
+    /// The bits of a conntrack entry's MAC address that hold the hash. The others hold the
+    /// [`DomainTag`].
     #[inline(always)]
     pub(crate) const fn edition_mask(&self) -> u64 {
         self.edition_mask
@@ -115,19 +120,21 @@ impl Rules {
         rules.iter().zip(hits.iter().map(|hits| hits.load(Relaxed)))
     }
 
-    /// Copies the hit counts from `previous`, if its rules differ from these only in their addresses.
+    /// Copies the hit counts from `previous`, if its rules differ from these only in their
+    /// addresses.
     pub fn inherit_hits(&self, previous: &Self) {
         self.classifier.count_on(&previous.classifier);
     }
 
-    /// Finds the first matching rule and counts a hit. Returns its index and whether it allows the flow.
+    /// Finds the first matching rule and counts a hit. Returns its index and whether it allows the
+    /// flow.
     pub fn judge(&self, flow: &Flow) -> Option<(u32, bool)> {
         let judgement = self.evaluate(flow, &self.binding, 0);
         Some((judgement.rule?, judgement.allows))
     }
 
-    /// Evaluates a flow of the endpoint with `binding`, and counts a hit. A container whose identity is unknown matches a rule
-    /// that denies, and none that allows.
+    /// Evaluates a flow of the endpoint with `binding`, and counts a hit. A container whose
+    /// identity is unknown matches a rule that denies, and none that allows.
     pub(crate) fn evaluate(
         &self,
         flow: &Flow,

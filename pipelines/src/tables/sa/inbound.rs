@@ -16,15 +16,17 @@ use crate::tables::pages::Pages;
 
 /// The receiver's end of a security association.
 ///
-/// Some devices spread ESP packets over their queues by address only, others by SPI. So the worker that authenticates
-/// an SA's first packet owns it, and other workers hand its packets over. A worker claims the SA before it decrypts,
-/// and releases it again if no packet has been authentic yet.
+/// Some devices spread ESP packets over their queues by address only, others by SPI. So the worker
+/// that authenticates an SA's first packet owns it, and other workers hand its packets over. A
+/// worker claims the SA before it decrypts, and releases it again if no packet has been authentic
+/// yet.
 #[derive(derive_more::Debug)]
 #[debug("Inbound({spi:?} from {peer:?}, {key:?}, extended: {extended})")]
 pub struct Inbound {
     /// The security parameter index.
     pub spi: Spi,
-    /// The sending peer's tunnel port. The SA must be removed with the peer, since port numbers are reused.
+    /// The sending peer's tunnel port. The SA must be removed with the peer, since port numbers are
+    /// reused.
     pub peer: PortId,
     /// Whether sequence numbers have 64 bits, of which 32 are sent (RFC 4303, 2.2.1).
     pub extended: bool,
@@ -77,7 +79,8 @@ impl Inbound {
         self.window.top()
     }
 
-    /// Exports the owner, the counters and the window, for the SA with the same key that takes over in a hot restart.
+    /// Exports the owner, the counters and the window, for the SA with the same key that takes over
+    /// in a hot restart.
     pub fn progress(&self) -> Vec<u64> {
         let counts = [self.owner_worker.load(Relaxed).into(), self.packets(), self.bytes()];
         counts.into_iter().chain(self.window.export_state()).collect()
@@ -106,8 +109,9 @@ impl Inbound {
         Ok(sequence)
     }
 
-    /// The drop reason for a packet that failed the ICV check. With ESN, a very old packet also fails it, because its high sequence bits
-    /// are inferred wrongly (RFC 4303, A2.2). An implausibly large jump identifies that case.
+    /// The drop reason for a packet that failed the ICV check. With ESN, a very old packet also
+    /// fails it, because its high sequence bits are inferred wrongly (RFC 4303, A2.2). An
+    /// implausibly large jump identifies that case.
     #[cold]
     pub(crate) fn icv_failure_reason(&self, number: u64) -> Reason {
         let seq_jump = number.saturating_sub(self.window.top());
@@ -134,14 +138,16 @@ impl Inbound {
     #[cold]
     #[inline(never)]
     fn claim_unowned(&self, claimant: u16) -> Result<(), WorkerId> {
-        // Relaxed ordering is enough: the replay window is written only by a worker that then owns the SA permanently.
+        // Relaxed ordering is enough: the replay window is written only by a worker that then owns
+        // the SA permanently.
         match self.owner_worker.compare_exchange(NO_OWNER, claimant, Relaxed, Relaxed) {
             Ok(_) => Ok(()),
             Err(owner) => Err(WorkerId(u8::try_from(owner - 1).unwrap_or(u8::MAX))),
         }
     }
 
-    /// Releases the worker's ownership of the SA after a failed ICV check, unless an earlier packet was authentic.
+    /// Releases the worker's ownership of the SA after a failed ICV check, unless an earlier packet
+    /// was authentic.
     #[cold]
     pub(crate) fn release_if_unauthenticated(&self) {
         if self.window.top() == 0 {

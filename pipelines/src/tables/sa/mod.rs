@@ -19,7 +19,8 @@ pub use window::{DEFAULT_SIZE, SIZES, Window};
 
 use dataplane::ids::Spi;
 
-/// The additional authenticated data: the SPI and the sequence number, which has 64 bits with ESN (RFC 4106, 5).
+/// The additional authenticated data: the SPI and the sequence number, which has 64 bits with ESN
+/// (RFC 4106, 5).
 pub(crate) struct Aad {
     bytes: [u8; 16],
     len: usize,

@@ -8,9 +8,11 @@ use dataplane::ids::{Spi, WorkerId};
 
 use super::Aad;
 
-/// The sender's end of a security association. It cannot be cloned, so each key has only one sequence counter.
+/// The sender's end of a security association. It cannot be cloned, so each key has only one
+/// sequence counter.
 ///
-/// It is aligned to a pair of cache lines, as processors prefetch them, because each worker writes its own SA.
+/// It is aligned to a pair of cache lines, as processors prefetch them, because each worker writes
+/// its own SA.
 #[derive(derive_more::Debug)]
 #[repr(align(128))]
 #[debug("Outbound({spi:?}, {key:?}, extended: {extended}, tunnel: {tunnel}, {in_udp:?})")]
@@ -33,14 +35,17 @@ pub struct Outbound {
 /// The UDP header of ESP in UDP (RFC 3948, 2.1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UdpEncap {
-    /// The source port. Each SA has its own, so that a receiver that hashes ports keeps an SA on one queue.
+    /// The source port. Each SA has its own, so that a receiver that hashes ports keeps an SA on
+    /// one queue.
     pub source_port: u16,
-    /// The peer's port: [`esp::UDP_PORT`](dataplane::wire::esp::UDP_PORT), or its translation by a NAT.
+    /// The peer's port: [`esp::UDP_PORT`](dataplane::wire::esp::UDP_PORT), or its translation by a
+    /// NAT.
     pub destination_port: u16,
 }
 
 impl Outbound {
-    /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been used with `key`.
+    /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been
+    /// used with `key`.
     pub fn new(spi: Spi, key: Key, first_iv: u64) -> Self {
         let (last_seq, bytes) = Default::default();
         Self { spi, extended: true, tunnel: false, in_udp: None, key, first_iv, last_seq, bytes }
@@ -93,8 +98,8 @@ impl Outbound {
         self.first_iv
     }
 
-    /// Exports the packet and byte counts for a hot restart, and disables this SA so that no sequence number is used twice. Only one SA may
-    /// import them, and no worker may be encrypting.
+    /// Exports the packet and byte counts for a hot restart, and disables this SA so that no
+    /// sequence number is used twice. Only one SA may import them, and no worker may be encrypting.
     #[must_use = "the key cannot be used again without these counts"]
     pub fn export_and_disable(&self) -> [u64; 2] {
         let counts = [self.last_seq.read(), self.bytes.read()];
@@ -102,7 +107,8 @@ impl Outbound {
         counts
     }
 
-    /// Continues from the counts of an SA with the same key and first IV. No worker may be encrypting.
+    /// Continues from the counts of an SA with the same key and first IV. No worker may be
+    /// encrypting.
     pub fn take_over(&self, [packets, bytes]: [u64; 2]) {
         self.last_seq.set(packets.min(self.max_packets()));
         self.bytes.set(bytes);
@@ -113,7 +119,8 @@ impl Outbound {
         &self.key
     }
 
-    /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they are exhausted.
+    /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they
+    /// are exhausted.
     #[inline(always)]
     pub(crate) fn next_sequence(&self, bytes: usize) -> Option<(u64, u64)> {
         let last_sequence = self.last_seq.read();
@@ -131,7 +138,8 @@ impl Outbound {
     }
 }
 
-/// The outbound SAs for one peer: one per worker (as in RFC 9611), so that workers share no sequence counter.
+/// The outbound SAs for one peer: one per worker (as in RFC 9611), so that workers share no
+/// sequence counter.
 #[derive(Debug)]
 pub struct OutboundSet {
     by_worker: Box<[Arc<Outbound>]>,

@@ -25,14 +25,14 @@ pub struct Window {
     size: u64,
     /// The highest number so far, zero for none.
     highest_seq: AtomicU64,
-    /// The bitmap. The number of blocks is a power of two, and at least one more than the window needs, since the first and last blocks
-    /// are usually partial (RFC 6479, 2).
+    /// The bitmap. The number of blocks is a power of two, and at least one more than the window
+    /// needs, since the first and last blocks are usually partial (RFC 6479, 2).
     blocks: Box<[AtomicU64]>,
 }
 
 impl Window {
-    /// Creates an empty window of `size` packets, clamped to [`SIZES`]. Size zero turns the replay check off, for
-    /// keys that outlive the sender's counter (RFC 4303, 3.4.3).
+    /// Creates an empty window of `size` packets, clamped to [`SIZES`]. Size zero turns the replay
+    /// check off, for keys that outlive the sender's counter (RFC 4303, 3.4.3).
     pub fn new(size: u32) -> Self {
         let size = if size == 0 { 0 } else { size.clamp(*SIZES.start(), *SIZES.end()) };
         let blocks = (u64::from(size).div_ceil(BLOCK_BITS) + 1).next_power_of_two();
@@ -52,7 +52,8 @@ impl Window {
         std::iter::once(self.top()).chain(self.blocks.iter().map(|block| block.load(Relaxed)))
     }
 
-    /// Imports another window's state. If the sizes differ, all numbers up to its highest count as received.
+    /// Imports another window's state. If the sizes differ, all numbers up to its highest count as
+    /// received.
     pub(super) fn import_state(&self, words: &[u64]) {
         let Some((&top, blocks)) = words.split_first() else { return };
         self.highest_seq.store(top, Relaxed);
@@ -67,8 +68,8 @@ impl Window {
         }
     }
 
-    /// Infers the extended sequence number from its low 32 bits: the first match that is not older than the window
-    /// (RFC 4303, A2.2). A wrong guess fails the ICV check.
+    /// Infers the extended sequence number from its low 32 bits: the first match that is not older
+    /// than the window (RFC 4303, A2.2). A wrong guess fails the ICV check.
     #[inline(always)]
     pub fn extend(&self, low: u32) -> u64 {
         let window_start = self.top().saturating_sub(self.size.wrapping_sub(1));
@@ -114,7 +115,8 @@ impl Window {
         Ok(())
     }
 
-    /// Clears the bitmap blocks after `old` up to `new`, which hold stale bits from before the ring wrapped around.
+    /// Clears the bitmap blocks after `old` up to `new`, which hold stale bits from before the ring
+    /// wrapped around.
     #[inline(always)]
     fn clear_blocks(&self, old: u64, new: u64) {
         let blocks = (new - old).min(self.blocks.len() as u64);
@@ -166,7 +168,8 @@ mod tests {
         }
     }
 
-    /// Generates offsets from the highest sequence number: small ones, ones at the window's edge, and large ones.
+    /// Generates offsets from the highest sequence number: small ones, ones at the window's edge,
+    /// and large ones.
     fn sequence_delta() -> impl Strategy<Value = i64> {
         prop_oneof![
             20 => -70i64..70,

@@ -1,4 +1,5 @@
-//! Compares two versions of a network's services, to find the VIPs and backends whose existing connections are affected.
+//! Compares two versions of a network's services, to find the VIPs and backends whose existing
+//! connections are affected.
 
 use std::sync::Arc;
 
@@ -6,8 +7,8 @@ use super::{Backend, Service, Services};
 use crate::packet::address::Address;
 
 impl Services {
-    /// Calls `visit` for each VIP and backend address whose established connections are affected by a change to `other`. Changes of weights
-    /// are ignored, since they affect only new connections.
+    /// Calls `visit` for each VIP and backend address whose established connections are affected by
+    /// a change to `other`. Changes of weights are ignored, since they affect only new connections.
     pub(crate) fn visit_changed(&self, other: &Self, mut visit: impl FnMut(Address)) {
         for (listener, service) in changed_range(&self.listeners, &other.listeners, is_same_entry) {
             let vip = Some(listener.socket.address);

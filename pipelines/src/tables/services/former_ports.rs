@@ -1,8 +1,9 @@
 //! Keeps the connections of a published port when another one with the same target is removed.
 //!
-//! The kernel translates all those ports to the VIP and the target, which is what firewall rules match. So the pipeline cannot tell them
-//! apart, and tracks their connections under the first port. If that is removed or is no longer the first, it stays as a *former* port for
-//! the connections that exist. The kernel ends those that were really made to a removed port.
+//! The kernel translates all those ports to the VIP and the target, which is what firewall rules
+//! match. So the pipeline cannot tell them apart, and tracks their connections under the first
+//! port. If that is removed or is no longer the first, it stays as a *former* port for the
+//! connections that exist. The kernel ends those that were really made to a removed port.
 
 use std::sync::Arc;
 

@@ -42,7 +42,8 @@ fn differential_test_detects_stale_flows_if_revocation_is_disabled() {
 
 type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
 
-/// Compares offload with the pipeline over random steps. Returns the number of offloaded packets, or the first mismatch.
+/// Compares offload with the pipeline over random steps. Returns the number of offloaded packets,
+/// or the first mismatch.
 fn compare_offload(publish: Publish) -> Result<usize, String> {
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let (baseline, mut expected, mut hits) = (offloaded.bench.tables(), vec![[0; 4]; 3], 0);

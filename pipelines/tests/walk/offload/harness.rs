@@ -9,15 +9,17 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::prelude::*;
 
-/// The tc program for each of ports 0 and 1. They must differ, because `BPF_PROG_TEST_RUN` reports the same ifindex for every packet.
+/// The tc program for each of ports 0 and 1. They must differ, because `BPF_PROG_TEST_RUN` reports
+/// the same ifindex for every packet.
 const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
 const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
 
-/// The sweeper's clock is this far ahead of the kernel's, so that the offload lease never expires during a test.
+/// The sweeper's clock is this far ahead of the kernel's, so that the offload lease never expires
+/// during a test.
 const CLOCK_OFFSET: u64 = 1 << 62;
 
-/// The test switch with flow offload. Ports 0 and 1 send through the tc programs, and port 2 can receive from them. If port 1 is a trunk,
-/// it acts as a parent device.
+/// The test switch with flow offload. Ports 0 and 1 send through the tc programs, and port 2 can
+/// receive from them. If port 1 is a trunk, it acts as a parent device.
 pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
@@ -31,7 +33,8 @@ impl Offloaded {
         Self::with_programs(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
     }
 
-    /// Starts offload as a new process does after a restart, over existing tc programs and their flows.
+    /// Starts offload as a new process does after a restart, over existing tc programs and their
+    /// flows.
     pub(super) fn with_programs(mut bench: Bench, programs: Programs) -> Self {
         let tables = bench.tables();
         let make_device = |(port, id)| {
@@ -53,12 +56,14 @@ impl Offloaded {
         offloaded
     }
 
-    /// Runs the port's tc program on a frame. Returns the forwarded frame, or `None` if no flow matched.
+    /// Runs the port's tc program on a frame. Returns the forwarded frame, or `None` if no flow
+    /// matched.
     pub(super) fn run_tc(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
         let Some(services) = self.sweeper.service_table() else {
             return self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap();
         };
-        // Set the tc programs' clock 50 ms into the current second, since the kernel's coarse clock lags by some milliseconds.
+        // Set the tc programs' clock 50 ms into the current second, since the kernel's coarse clock
+        // lags by some milliseconds.
         let now = u64::from(self.bench.now().tick().0) * Nanos::SECOND.0 + Nanos::SECOND.0 / 20;
         let clock = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap();
         services.set_time(Nanos(now), clock.into());
@@ -80,7 +85,8 @@ impl Offloaded {
         self.revalidate_in(&scope);
     }
 
-    /// Publishes changed tables without revoking flows, and returns the flows that the change can affect.
+    /// Publishes changed tables without revoking flows, and returns the flows that the change can
+    /// affect.
     pub(super) fn publish(&mut self, change: impl FnOnce(&mut Tables)) -> Scope {
         let old_tables = self.bench.tables();
         self.bench.change(change);
@@ -114,8 +120,9 @@ impl Offloaded {
         self.sweeper.set_conntrack(tables);
     }
 
-    /// Creates a switch with service flows enabled, and conntrack tables of this capacity. Service flows need veth hooks on both ports, so
-    /// this thread enters a new network namespace to get a second device.
+    /// Creates a switch with service flows enabled, and conntrack tables of this capacity. Service
+    /// flows need veth hooks on both ports, so this thread enters a new network namespace to get a
+    /// second device.
     pub(super) fn with_services(bench: Bench, capacity: usize) -> Self {
         netns::isolated(Netns::current).unwrap().unwrap().enter().unwrap();
         Netlink::open().unwrap().add_veth("near", "far", 1, None).unwrap();
@@ -206,7 +213,8 @@ pub(super) fn shareable_table(capacity: usize, seed: u64) -> Arc<conntrack::Tabl
     Arc::new(table)
 }
 
-/// Enables flow offload in the worker, and returns the sweeper that expires and revalidates its flows.
+/// Enables flow offload in the worker, and returns the sweeper that expires and revalidates its
+/// flows.
 fn start_offload(
     bench: &mut Bench,
     programs: &Programs,

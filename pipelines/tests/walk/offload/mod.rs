@@ -179,7 +179,8 @@ fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds()
 fn port_scan_evicts_no_offloaded_flow_and_does_not_starve_other_ports() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     let established_frame = direct_segment(0, 1, ACK);
-    // The first packet creates the receiver's ACL entry only on egress, so the flow is installed by the second.
+    // The first packet creates the receiver's ACL entry only on egress, so the flow is installed by
+    // the second.
     assert!(!offloaded.send(0, &established_frame) && !offloaded.send(0, &established_frame));
     for port in (2..40_000).flat_map(|port| [port; 2]) {
         assert_eq!(offloaded.bench.send(0, &direct_segment(0, port, ACK)).ports(), [1]);

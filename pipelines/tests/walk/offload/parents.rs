@@ -9,7 +9,8 @@ use crate::vlan::{add_trunk_port, trunk};
 
 const LEARNED_HOST: u8 = 67;
 
-/// Creates a switch with trunks on ports 1 and 4, and offloaded flows to and from a host learned on port 1. Returns a frame of each flow.
+/// Creates a switch with trunks on ports 1 and 4, and offloaded flows to and from a host learned on
+/// port 1. Returns a frame of each flow.
 fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
     with_trunks(&[1, 4])
 }

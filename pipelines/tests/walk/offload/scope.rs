@@ -1,4 +1,5 @@
-//! Checks that revalidating only the flows that a table change can affect revokes the same flows as revalidating all of them.
+//! Checks that revalidating only the flows that a table change can affect revokes the same flows as
+//! revalidating all of them.
 
 use pipelines::tables::fdb::Key;
 use pipelines::tables::host::Entry as HostEntry;
@@ -85,7 +86,8 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
         // Sweep twice, to free the slots of revoked flows and to expire the other connections.
         (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
     }
-    // Every kind of change must have revoked a flow at least once, except a change of weights, which revokes none.
+    // Every kind of change must have revoked a flow at least once, except a change of weights,
+    // which revokes none.
     let mut change_names =
         TABLE_CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
     assert_eq!(change_names.find(|name| !effective_changes.contains(name)), None);
@@ -110,7 +112,8 @@ fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
     assert_eq!(offloaded.flows(), 0);
 }
 
-/// Opens connections, changes the tables, and checks that partial revalidation misses no flow. Returns whether a flow was revoked.
+/// Opens connections, changes the tables, and checks that partial revalidation misses no flow.
+/// Returns whether a flow was revoked.
 fn check_revocation(
     offloaded: &mut Offloaded,
     round: u16,
@@ -140,7 +143,8 @@ fn open_connections(bench: &mut Bench, client_port: u16) {
         (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), v4_sock(1, 443)]),
         (HOST_PORT, [GATEWAY, mac(0)], [v4_sock(71, client_port), v4_sock(0, 444)]),
     ];
-    // Open a connection with a return path only in every other round, since it prevents port-wildcard flows for endpoint 0.
+    // Open a connection with a return path only in every other round, since it prevents
+    // port-wildcard flows for endpoint 0.
     if client_port % 2 == 1 {
         requests.push((HOST_PORT, [GATEWAY, mac(1)], [v4_sock(0, client_port), v4_sock(1, 444)]));
     }

@@ -1,5 +1,6 @@
-//! Two switches get the same random sequence of connections, changes, pauses and restarts, and only one has offload.
-//! Every packet must have the same outcome in both, and their conntrack tables must be equal.
+//! Two switches get the same random sequence of connections, changes, pauses and restarts, and only
+//! one has offload. Every packet must have the same outcome in both, and their conntrack tables
+//! must be equal.
 
 use dataplane::flows::DeviceId;
 use etherparse::LinkSlice;
@@ -27,9 +28,11 @@ enum Step {
     /// Advances the clock, possibly so far that flows and conntrack entries expire.
     Pause(Duration),
     Restart,
-    /// Whether offload is enabled on port 1. Without it, the port's packets take the fast path and the flow cache.
+    /// Whether offload is enabled on port 1. Without it, the port's packets take the fast path and
+    /// the flow cache.
     SetOffload(bool),
-    /// Revokes the per-connection flows from ports 0 and 1, where the flag is set, so that packets match service flows instead.
+    /// Revokes the per-connection flows from ports 0 and 1, where the flag is set, so that packets
+    /// match service flows instead.
     Evict([bool; 2]),
 }
 
@@ -66,7 +69,8 @@ fn service_flows_change_nothing_if_every_port_is_a_backend_port() {
 }
 
 fn compare_service_flows(add_services: fn(&mut Tables), is_wanted: fn(&Step) -> bool) {
-    // Table changes are rare here, since most disable service flows. Restarts are omitted, since they would reload the tc programs.
+    // Table changes are rare here, since most disable service flows. Restarts are omitted, since
+    // they would reload the tc programs.
     let steps = prop_oneof![
         40 => any_step().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
         400 => any_packet_step(),
@@ -74,7 +78,8 @@ fn compare_service_flows(add_services: fn(&mut Tables), is_wanted: fn(&Step) -> 
         3 => Just(Step::Change(Change::Reset)),
         2 => any_weight_change().prop_map(Step::Change),
     ];
-    // Omit connections 6 and 7, so that the client's second source port has no direct connection to clash with.
+    // Omit connections 6 and 7, so that the client's second source port has no direct connection to
+    // clash with.
     let steps = steps
         .prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6 | 7, .. }))
         .prop_filter("unwanted", is_wanted);
@@ -104,7 +109,8 @@ fn run_differential(
     pair
 }
 
-/// A test switch with conntrack tables so large that no ended entry is overwritten, which would make the results depend on restarts.
+/// A test switch with conntrack tables so large that no ended entry is overwritten, which would
+/// make the results depend on restarts.
 fn bench(change: fn(&mut Tables)) -> Bench {
     let mut bench = Bench::with(change);
     bench.switch().set_conntrack(conntrack_tables(1 << 14));
@@ -136,12 +142,14 @@ impl SwitchPair {
                 self.reference.change(|tables| change.apply(tables, &self.initial_tables[1]));
                 let tables = self.reference.tables();
                 self.reference.abort_nat(|entry| tables.serves(entry));
-                // Flows that the change does not affect report their TCP events to conntrack only at the next sweep.
+                // Flows that the change does not affect report their TCP events to conntrack only
+                // at the next sweep.
                 self.offloaded.sweep_after(Duration::ZERO);
             }
             Step::Pause(time) => {
                 self.offloaded.sweep_after(Duration::ZERO);
-                // After 20 sweeps without a packet, a connection's flow has either expired or had its lifetime extended.
+                // After 20 sweeps without a packet, a connection's flow has either expired or had
+                // its lifetime extended.
                 let mut time_left = time;
                 for sweep in 0..=20 {
                     let interval =
@@ -200,8 +208,8 @@ fn conntrack_entries(bench: &mut Bench) -> BTreeSet<String> {
     nat_entries.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
 }
 
-/// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the source port. Connections 8 and 9 use TCP to a
-/// port that no service has.
+/// A packet from endpoint 0. The bits of `connection` select the protocol, the server and the
+/// source port. Connections 8 and 9 use TCP to a port that no service has.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
     let (bits, port) =
         if connection < 8 { (connection, 8080) } else { (3 | connection << 2, 9000) };
@@ -250,7 +258,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The last steps before a failure, for its message. Packets of the other transport protocol are omitted.
+/// The last steps before a failure, for its message. Packets of the other transport protocol are
+/// omitted.
 fn recent_steps(history: &[Step]) -> Vec<String> {
     let protocol_of = |step: &Step| match step {
         Step::Packet { connection, .. } => Some(connection & 1),

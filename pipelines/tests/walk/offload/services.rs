@@ -112,7 +112,8 @@ fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
         for port in ports.clone() {
             let frame = request(port, SYN);
             current_port.store(port, Relaxed);
-            // The tc program misses if the other thread holds the bucket's lock, so retry until the entry exists.
+            // The tc program misses if the other thread holds the bucket's lock, so retry until the
+            // entry exists.
             while !offloaded.send(0, &frame) && find_entry(&mut offloaded, port).is_none() {}
         }
         current_port.store(ports.end, Relaxed);
@@ -174,7 +175,8 @@ fn unsupported_services() -> [Bench; 3] {
 fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (producer, _events) = RingBuffer::new(67);
-    // The filter does not match the next connection, so that one is offloaded. It must not lead to a new service flow.
+    // The filter does not match the next connection, so that one is offloaded. It must not lead to
+    // a new service flow.
     let filter = Filter { l4_port: Some(50_001), ..Filter::ANY };
     offloaded.bench.switch().set_tracer(Some(Tracer::new(filter, producer)));
     offloaded.send(0, &request(50_000, SYN));
@@ -220,7 +222,8 @@ fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_i
     assert_eq!(offloaded.run_tc(0, &syn_from(50_003)), None);
 }
 
-/// Makes each endpoint the backend of all TCP ports of a virtual IP, as in a swarm. The first has [`VIP`]'s address.
+/// Makes each endpoint the backend of all TCP ports of a virtual IP, as in a swarm. The first has
+/// [`VIP`]'s address.
 pub(super) fn set_tasks(tables: &mut Tables, endpoints: [u8; 2]) {
     let services = endpoints.into_iter().zip([VIP.0, V4_GATEWAY.into()]).map(|(endpoint, vip)| {
         let backend =

@@ -1,5 +1,5 @@
-//! Offloaded flows to and from peers. `BPF_PROG_TEST_RUN` cannot supply tunnel metadata, so flows from peers are checked by reading the
-//! flow table.
+//! Offloaded flows to and from peers. `BPF_PROG_TEST_RUN` cannot supply tunnel metadata, so flows
+//! from peers are checked by reading the flow table.
 
 use super::harness::Offloaded;
 use crate::prelude::*;
@@ -58,7 +58,8 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     assert!(flow.matched.tunnel().is_some(), "only the flow from the peer remains");
 }
 
-/// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and back.
+/// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and
+/// back.
 fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
     let mut offloaded = Offloaded::new(Bench::with(overlay_over_v4).and(change));
     assert!(!offloaded.send(0, &frame([0, 70], 0)));

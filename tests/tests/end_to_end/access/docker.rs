@@ -80,9 +80,11 @@ fn check_mistakes(host: &Machine) {
     );
 }
 
-/// Asks for forbidden names in every way that a container has. The caller checks that none has left the host.
+/// Asks for forbidden names in every way that a container has. The caller checks that none has left
+/// the host.
 fn check_resolvers(host: &Machine) {
-    // The engine asks a server on a loopback address from the host's namespace, as with systemd-resolved.
+    // The engine asks a server on a loopback address from the host's namespace, as with
+    // systemd-resolved.
     host.spawn("stub", "dnsmasq -k -C /dev/null -R -z -a 127.0.0.53 -S 192.0.2.1");
     host.run("echo nameserver 127.0.0.53 > /etc/resolv.conf");
     host.retry("getent hosts example.org");

@@ -55,7 +55,8 @@ fn programs_follow_rotating_addresses_and_keep_them_across_a_restart() {
         round_trip(&mut old_connection);
         thread::sleep(Duration::from_millis(400));
     }
-    // A program would hide a denied address by trying the next one, and a late permission by repeating its SYN.
+    // A program would hide a denied address by trying the next one, and a late permission by
+    // repeating its SYN.
     assert_eq!(host.run("heddle observe --recent --denied --json"), "");
 
     host.kill_and_wait("heddle", "KILL");

@@ -1,6 +1,8 @@
-//! Generates projects, rules and changes, and compares every connection with the [reference](super::reference).
+//! Generates projects, rules and changes, and compares every connection with the
+//! [reference](super::reference).
 //!
-//! The test makes the API calls of Docker's driver itself, so a container can stay unidentified for as long as its probes take.
+//! The test makes the API calls of Docker's driver itself, so a container can stay unidentified for
+//! as long as its probes take.
 
 use tests::prelude::*;
 

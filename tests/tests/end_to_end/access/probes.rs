@@ -1,4 +1,5 @@
-//! Tries many connections at once. A datagram counts when it arrives, so a leak in one direction is seen.
+//! Tries many connections at once. A datagram counts when it arrives, so a leak in one direction is
+//! seen.
 
 use std::sync::Mutex;
 
@@ -18,7 +19,8 @@ pub(super) struct Probe {
 #[derive(Default)]
 pub(super) struct Prober {
     sources: Vec<Netns>,
-    /// By source and destination. They are kept, so that their flows outlast the changes of rules and containers.
+    /// By source and destination. They are kept, so that their flows outlast the changes of rules
+    /// and containers.
     sockets: BTreeMap<(usize, IpAddr), UdpSocket>,
     socket_count: u16,
     payloads: Arc<Mutex<BTreeSet<Vec<u8>>>>,
@@ -52,7 +54,8 @@ impl Prober {
         self.sockets.insert((source, destination), socket);
     }
 
-    /// Repeats the probes until all that are `expected` have passed, and twice more. Returns those that have passed.
+    /// Repeats the probes until all that are `expected` have passed, and twice more. Returns those
+    /// that have passed.
     pub(super) fn run(&mut self, probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSet<Probe> {
         for probe in probes {
             if !self.sockets.contains_key(&(probe.source, probe.destination.ip())) {

@@ -1,4 +1,5 @@
-//! The meaning of access rules as `docs/reference/policy.md` states it, without any of heddle's code.
+//! The meaning of access rules as `docs/reference/policy.md` states it, without any of heddle's
+//! code.
 
 use std::fmt;
 

@@ -59,7 +59,8 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         assert_eq!(backends_reached(outside, published_addr), replicas.into(), "by host {host}");
     }
 
-    // The second host's backend fails. That host detects it, and the first learns it from the cluster.
+    // The second host's backend fails. That host detects it, and the first learns it from the
+    // cluster.
     testbed.container(3).exec("ip link set eth0 down");
     let sees_backend_down = |host: usize| {
         let services = testbed.on(host).rows("services");
@@ -109,7 +110,8 @@ fn a_published_service_is_reachable_through_every_host() {
     }
     let backends_seen: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
     assert_eq!(backends_seen, BTreeSet::from([0, 1]));
-    // A hot restart must keep the published port open, even on a host that learned the service only through replication.
+    // A hot restart must keep the published port open, even on a host that learned the service only
+    // through replication.
     let mut streams = [(); 7].map(|()| echo::open(&outside, ingress_addr));
     for _ in 0..2 {
         assert_eq!(testbed.upgrade(2)["anew"], json!([]));
@@ -119,7 +121,8 @@ fn a_published_service_is_reachable_through_every_host() {
     let error = testbed.on(1).error_of(&create("db", &format!("{port}:80")));
     assert_contains(&error, "published for the service `web`");
 
-    // Publishes the range from which the managers would assign the next automatic ports, so that they have to skip it.
+    // Publishes the range from which the managers would assign the next automatic ports, so that
+    // they have to skip it.
     let (first, last) = (port + 1, port + 2000);
     testbed.on(0).run(&create("rtp", &format!("{first}-{last}:10001-12000")));
     [0, 1].into_iter().for_each(|host| serve(testbed.container(host), 12_000, 7));

@@ -35,8 +35,8 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     };
     disk.fill();
     let mut networks = Vec::new();
-    // Creates networks until the host's database cannot grow, and then until the cluster's cannot. Both files have some free space at
-    // first.
+    // Creates networks until the host's database cannot grow, and then until the cluster's cannot.
+    // Both files have some free space at first.
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
         let error = loop {
             let name = format!("{driver}-{}", networks.len());

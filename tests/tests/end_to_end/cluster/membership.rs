@@ -38,11 +38,13 @@ fn a_host_regains_connectivity_after_a_restart_while_the_manager_is_down() {
     assert_eq!(testbed.pings_lost([1, 2], V4, 56), 0, "forwarding needs no manager");
     testbed.stop(2, Exit::Killed);
     for host in [2, 0] {
-        // The restart restores the original configuration file, so its static peers have to be removed again.
+        // The restart restores the original configuration file, so its static peers have to be
+        // removed again.
         testbed.launch(host);
         testbed.reconfigure(host, |text| without_peers(&text));
         testbed.wait_for_ping([1, host]);
-        // Traffic also reaches a host that the failure detector still suspects, so its state needs a separate wait.
+        // Traffic also reaches a host that the failure detector still suspects, so its state needs
+        // a separate wait.
         wait_until("the host is marked alive", || member_state(&testbed, 1, host) == "alive");
     }
     testbed.on(0).run("cluster rm host-3");

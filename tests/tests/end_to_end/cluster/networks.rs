@@ -55,7 +55,8 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         // Only the tunnels are blocked; the cluster's control traffic still passes.
         let block_tunnels =
             || router.drop_packets("forward", "udp dport { 4789, 4500 } drop; meta l4proto esp");
-        // Convergence of the first endpoint includes peer discovery and key exchange. That of the third is delayed by blocking the tunnels.
+        // Convergence of the first endpoint includes peer discovery and key exchange. That of the
+        // third is delayed by blocking the tunnels.
         for member in 1..=3 {
             let (started, is_blocked) = (Instant::now(), member == 3);
             is_blocked.then(block_tunnels);

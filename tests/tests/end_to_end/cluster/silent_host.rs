@@ -11,7 +11,8 @@ const SERVICE: &str = "10.67.0.100";
 /// Longer than a dead host's endpoints are kept if its data path does not answer.
 const PROBING_TIME: Duration = Duration::from_secs(6);
 
-/// Containers 0 and 1 are on the live host, and 2 and 3 on the silent one. The service's backends are 1 and 2.
+/// Containers 0 and 1 are on the live host, and 2 and 3 on the silent one. The service's backends
+/// are 1 and 2.
 fn start() -> Testbed<Overlay> {
     let testbed = start_cluster(overlay_hosts(&[2, 2]), without_objects);
     testbed.on(LIVE).run("network create app --driver overlay --subnet 10.67.0.0/24");
@@ -41,7 +42,8 @@ fn create_endpoint(testbed: &Testbed<Overlay>, container: usize) {
     host.run(&format!("endpoint create app-{container} --network app {options}"));
 }
 
-/// Offloaded connections from both hosts: to both hosts' endpoints, and through the service to both backends.
+/// Offloaded connections from both hosts: to both hosts' endpoints, and through the service to both
+/// backends.
 fn open_streams(testbed: &Testbed<Overlay>) -> Vec<TcpStream> {
     let direct = [(0, 3), (1, 3), (3, 1), (3, 2)]
         .map(|(from, to)| open(testbed.container(from), (address(to), ECHO_PORT)));

@@ -10,7 +10,8 @@ fn hosts_are_upgraded_one_by_one() {
     for (host, expected) in [[4, 3, 3], [4, 4, 3], [4, 4, 4]].into_iter().enumerate() {
         testbed.stop(host, Exit::Stopped);
         if host == 2 {
-            // The two upgraded hosts elect a leader, which must reject a request that the third host's older version cannot parse.
+            // The two upgraded hosts elect a leader, which must reject a request that the third
+            // host's older version cannot parse.
             let error_text = "`host-3` runs an older heddle";
             let is_rejected = || testbed.on(0).error_of("cluster rotate-keys").contains(error_text);
             wait_within("the old host blocks the request", CONVERGENCE_TIMEOUT, is_rejected);
@@ -37,7 +38,8 @@ fn hosts_are_upgraded_one_by_one() {
     testbed.check_tcp(V4);
 }
 
-/// After the restart, the new process learns the cluster's networks one at a time; none may lose packets meanwhile.
+/// After the restart, the new process learns the cluster's networks one at a time; none may lose
+/// packets meanwhile.
 #[test]
 fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
     let plan = Plan { has_open: true, ..overlay_hosts(&[1, 1]) };

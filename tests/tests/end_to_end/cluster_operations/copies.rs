@@ -4,7 +4,8 @@ use super::*;
 
 const ROLLBACK_MESSAGE: &str = "its state directory was rolled back";
 
-/// Saves the hosts' state directories, runs `change`, and then restarts the hosts together from the saved copies.
+/// Saves the hosts' state directories, runs `change`, and then restarts the hosts together from the
+/// saved copies.
 fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
     let run_while_stopped = |line: String| {
         for host in hosts {
@@ -30,7 +31,8 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     deploy_service(&testbed, &["worker"]);
     let new_subnets = roll_back(&[a], || {
         let new_subnets = create_networks(b, "later");
-        // Waits until the state file has the new network: the creating host lists a network before it has saved the cluster state.
+        // Waits until the state file has the new network: the creating host lists a network before
+        // it has saved the cluster state.
         b.retry(&format!("grep later-2 {STATE_DIRECTORY}/cluster.json"));
         new_subnets
     });
@@ -119,7 +121,8 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     assert_eq!(member_ip(), "192.0.2.12");
     wait_for_backends(a, 2);
 
-    // While the original host is down, its clone looks like the same host at a new address. Whichever starts second is rejected.
+    // While the original host is down, its clone looks like the same host at a new address.
+    // Whichever starts second is rejected.
     b.kill_and_wait("heddle", "TERM");
     copy_state();
     clone.start_heddle();

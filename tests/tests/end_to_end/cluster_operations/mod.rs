@@ -22,8 +22,8 @@ fn start_hosts<const N: usize>() -> Testbed<Lan<N>> {
     testbed
 }
 
-/// Forms a cluster in which the first host is a manager and the next hosts have `roles`. Each runs a web server in the encrypted network
-/// `web`, behind a service that the last host creates.
+/// Forms a cluster in which the first host is a manager and the next hosts have `roles`. Each runs
+/// a web server in the encrypted network `web`, behind a service that the last host creates.
 fn deploy_service<const N: usize>(testbed: &Testbed<Lan<N>>, roles: &[&str]) {
     let hosts = &testbed.hosts[..=roles.len()];
     hosts[0].run("heddle cluster init");
@@ -56,7 +56,8 @@ fn add_web_server(host: &Machine, name: &str, network: &str) -> String {
     host.run(&format!("ip -n {name} -4 -br address show eth0 | grep -o '[0-9.]*/' | tr -d /"))
 }
 
-/// Waits until 24 consecutive requests to a host's published port succeed and reach `count` backends.
+/// Waits until 24 consecutive requests to a host's published port succeed and reach `count`
+/// backends.
 fn wait_for_backends(host: &Machine, count: usize) {
     host.retry(&format!(
         "for i in $(seq 24); do timeout 1 busybox wget -qO- 127.0.0.1:8080 || exit; done | \
@@ -96,7 +97,8 @@ fn wait_for_log(host: &Machine, text: &str) {
     host.retry(&format!("grep -F \"{text}\" /var/log/heddle"));
 }
 
-/// Stops the background `ping`, and asserts that every request got a reply, except possibly the last one, which may be in flight.
+/// Stops the background `ping`, and asserts that every request got a reply, except possibly the
+/// last one, which may be in flight.
 fn stop_ping_without_loss(host: &Machine) {
     host.kill_and_wait("ping", "INT");
     let summary = host.run("grep transmitted /var/log/ping");

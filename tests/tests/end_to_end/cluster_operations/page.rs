@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/guide/cluster-operations.md`, with the failures that the page describes.
+//! Runs the commands of `docs/guide/cluster-operations.md`, with the failures that the page
+//! describes.
 
 use super::*;
 use crate::tutorial::run_blocks;

@@ -19,7 +19,8 @@ fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers()
     assert_ne!(new_subnet, old_subnet);
     wait_for_backends(c, 1);
 
-    // Restarts both old managers. Together they could form a quorum of the epoch before the recovery.
+    // Restarts both old managers. Together they could form a quorum of the epoch before the
+    // recovery.
     [a, b].iter().for_each(|host| host.start_heddle());
     for host in [a, b] {
         wait_for_log(host, "follows the new epoch");

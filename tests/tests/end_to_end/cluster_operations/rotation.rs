@@ -27,7 +27,8 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     [a, b, offline_host].iter().for_each(|host| wait_for_backends(host, 3));
 
     assert!(removed_host.error_of(&join_line).contains("older than the last CA rotation"));
-    // With the old CA's key, the removed host becomes the manager of a newer epoch and announces that to the members.
+    // With the old CA's key, the removed host becomes the manager of a newer epoch and announces
+    // that to the members.
     let report = removed_host.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a, host-b, host-c"), "{report}");
     let error_text = "was not issued by the cluster's current CA";

@@ -1,4 +1,5 @@
-//! What the generator does not compare: rates, anti-spoofing, and the remains of earlier configurations.
+//! What the generator does not compare: rates, anti-spoofing, and the remains of earlier
+//! configurations.
 
 use tests::prelude::*;
 

@@ -166,7 +166,8 @@ impl Run {
     fn check(&mut self, number: usize) {
         let Pod { name, list, .. } = &self.pods[&number];
         let results = self.call("CHECK", &name.clone(), &list.clone());
-        // The reference plugins also fail for what later ones have changed, and before version 0.4.0.
+        // The reference plugins also fail for what later ones have changed, and before version
+        // 0.4.0.
         assert!(results[0].is_err() || results[1].is_ok(), "{results:?}");
     }
 
@@ -179,7 +180,8 @@ impl Run {
         }
     }
 
-    /// Reboots without DEL. The runtime then starts one pod again, whose namespace may exist before heddle starts.
+    /// Reboots without DEL. The runtime then starts one pod again, whose namespace may exist before
+    /// heddle starts.
     fn reboot(&mut self, is_runtime_first: bool) {
         println!("reboot");
         self.pods.clear();
@@ -229,7 +231,8 @@ impl Run {
         };
         for (number, pod) in &self.pods {
             let published = (HOST_IP.parse().unwrap(), host_port(*number));
-            // A file of `ptp` with `ipMasq` is also one of heddle's releases, whose networks admit only published ports.
+            // A file of `ptp` with `ipMasq` is also one of heddle's releases, whose networks admit
+            // only published ports.
             let is_closed =
                 pod.list.plugins[0]["type"] == "ptp" && pod.list.plugins[0]["ipMasq"] == true;
             add(&pod.name, (ROUTER_IP.parse().unwrap(), 80), true);
@@ -275,7 +278,8 @@ fn summary(result: &Value) -> Value {
     json!([result["cniVersion"], Vec::from_iter(entries("ips").iter().map(describe)), destinations])
 }
 
-/// A pod's addresses, MTU, the MAC address that `tuning` has set, and its routes beyond its subnets.
+/// A pod's addresses, MTU, the MAC address that `tuning` has set, and its routes beyond its
+/// subnets.
 fn device_settings(host: &CniHost, pod: &Pod) -> String {
     host.netns(&pod.name).sh(
         "{ ip address show eth0 | grep -oE 'mtu [0-9]+|ether 02:67:00\\S+|inet.* scope global'

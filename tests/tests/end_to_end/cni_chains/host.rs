@@ -3,7 +3,8 @@
 use tests::prelude::*;
 
 pub(super) const HOST_IP: &str = "192.0.2.11";
-/// The host's router. It also has the first address of 10.80.0.0/24 and 10.80.1.0/24, and routes 10.70.0.0/16 to the host.
+/// The host's router. It also has the first address of 10.80.0.0/24 and 10.80.1.0/24, and routes
+/// 10.70.0.0/16 to the host.
 pub(super) const ROUTER_IP: &str = "192.0.2.1";
 
 /// A network configuration list.
@@ -123,7 +124,8 @@ impl CniHost {
         self.call("ADD", pod, list).unwrap()
     }
 
-    /// Runs a command through the chain. Returns the result of ADD, or the output of the plugin that has failed.
+    /// Runs a command through the chain. Returns the result of ADD, or the output of the plugin
+    /// that has failed.
     pub(super) fn call(
         &mut self,
         command: &str,

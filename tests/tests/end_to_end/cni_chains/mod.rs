@@ -1,4 +1,5 @@
-//! heddle in the place of the reference plugins `bridge`, `ptp` and `macvlan`, which give the expected values.
+//! heddle in the place of the reference plugins `bridge`, `ptp` and `macvlan`, which give the
+//! expected values.
 
 mod cases;
 mod generator;

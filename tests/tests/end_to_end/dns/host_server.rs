@@ -18,8 +18,8 @@ fn start_server(socket: UdpSocket, result: Result<Ipv4Addr, ResponseCode>) -> Re
     })
 }
 
-/// Starts a host whose `resolv.conf` names a DNS server in the container `resolver`, so that port 53 stays free on the host. The container
-/// `a` is in the first network.
+/// Starts a host whose `resolv.conf` names a DNS server in the container `resolver`, so that port
+/// 53 stays free on the host. The container `a` is in the first network.
 fn start(plan: Plan) -> (Host, Repeater<()>) {
     let plan = plan.network("resolvers", "").port("resolver", "");
     let address = plan.address("resolver", V4);
@@ -100,7 +100,8 @@ fn a_published_port_53_is_not_used_as_upstream() {
     let backends = json!([{ "address": backend }]);
     let service = json!({ "name": "dns", "network": "web", "ports": ports, "backends": backends });
     testbed.create("services", &service).unwrap();
-    // Acts as a barrier: once heddle has discovered this server, it has also seen the published port's socket.
+    // Acts as a barrier: once heddle has discovered this server, it has also seen the published
+    // port's socket.
     let _server = start_server(host.bind(&gateway(1).to_string()), Ok(HOST_ANSWER));
     wait_for_answer(testbed, Some(HOST_ANSWER));
     let host_answer = resolve_udp(testbed.host().netns(), gateway(2), QUERY_NAME).unwrap();

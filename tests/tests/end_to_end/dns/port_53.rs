@@ -18,7 +18,8 @@ impl Server {
             let socket = testbed.netns("a").inside(|| net::socket_with(family, kind, flags, None));
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
             sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(QUERY_TIMEOUT)).unwrap();
-            // Retries because, without `SO_REUSEADDR`, `bind` fails until heddle has closed its end of the last query's connection.
+            // Retries because, without `SO_REUSEADDR`, `bind` fails until heddle has closed its end
+            // of the last query's connection.
             eventually("the port is free", || net::bind(&socket, &address).ok());
             socket
         };
@@ -27,7 +28,8 @@ impl Server {
         Self(bind(SocketType::DGRAM).into(), listener.into())
     }
 
-    /// Sends a datagram and opens a connection from `client` to port 53 of `ip`, and asserts that this server receives both.
+    /// Sends a datagram and opens a connection from `client` to port 53 of `ip`, and asserts that
+    /// this server receives both.
     fn assert_reached(&self, testbed: &Testbed, client: &str, ip: IpAddr) {
         let (netns, address) = (testbed.netns(client), SocketAddr::new(ip, 53));
         let socket = netns.bind_udp("0.0.0.0:0");

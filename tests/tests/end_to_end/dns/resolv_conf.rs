@@ -87,7 +87,8 @@ fn the_first_nameserver_is_preferred_over_a_faster_one() {
 
 #[test]
 fn unreachable_and_failing_servers_are_skipped() {
-    // The first nameserver is unreachable: in one case it has no route, and in the other its port is closed.
+    // The first nameserver is unreachable: in one case it has no route, and in the other its port
+    // is closed.
     for dead_server in ["192.0.2.53", "127.0.0.2"] {
         let text = format!("nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n");
         let host = Host::start(&text);

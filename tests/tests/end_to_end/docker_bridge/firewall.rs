@@ -1,4 +1,5 @@
-//! Randomly generated firewall rule sets must allow the same connections with heddle's driver as with Docker's bridge driver.
+//! Randomly generated firewall rule sets must allow the same connections with heddle's driver as
+//! with Docker's bridge driver.
 
 use std::mem::discriminant;
 
@@ -76,7 +77,8 @@ enum Hook {
     Output,
 }
 
-/// A firewall rule for TCP or UDP in both IP versions. Rules for other protocols are avoided, as they could block neighbour discovery.
+/// A firewall rule for TCP or UDP in both IP versions. Rules for other protocols are avoided, as
+/// they could block neighbour discovery.
 struct Rule {
     hook: Hook,
     protocol: &'static str,

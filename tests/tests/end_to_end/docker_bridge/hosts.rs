@@ -1,5 +1,6 @@
-//! Three hosts with the same addresses, each with a Docker Engine and a neighbour outside. The first uses Docker's
-//! bridge driver, the second heddle with flow offload, and the third heddle without it.
+//! Three hosts with the same addresses, each with a Docker Engine and a neighbour outside. The
+//! first uses Docker's bridge driver, the second heddle with flow offload, and the third heddle
+//! without it.
 
 use tests::prelude::*;
 
@@ -75,13 +76,15 @@ impl DriverComparison {
         Self { hosts, testbed }
     }
 
-    /// Creates the network and its containers on each host, after removing those of a previous call.
+    /// Creates the network and its containers on each host, after removing those of a previous
+    /// call.
     pub(super) fn create_networks(&mut self, options: &str) {
         concurrently(&mut self.hosts, |host| host.create_network(options));
     }
 
-    /// Tries each flow on all hosts, asserts that the outcomes are equal, and returns them. A slow flow on a busy machine looks blocked, so
-    /// a flow that fails on one host and passes on another is retried.
+    /// Tries each flow on all hosts, asserts that the outcomes are equal, and returns them. A slow
+    /// flow on a busy machine looks blocked, so a flow that fails on one host and passes on another
+    /// is retried.
     #[track_caller]
     pub(super) fn compare(&self, flows: &[Flow], situation: &str) -> Vec<Outcome> {
         let outcomes = concurrently(flows, |flow| {
@@ -110,7 +113,8 @@ impl DriverComparison {
         }
     }
 
-    /// The outcomes of flows that must pass. Unlike [`Self::compare`], it also waits for a flow that is slow on all hosts.
+    /// The outcomes of flows that must pass. Unlike [`Self::compare`], it also waits for a flow
+    /// that is slow on all hosts.
     pub(super) fn outcomes_per_host(&self, flows: &[Flow]) -> Vec<Vec<Outcome>> {
         self.hosts.iter().map(|host| concurrently(flows, |flow| host.retry(flow))).collect()
     }

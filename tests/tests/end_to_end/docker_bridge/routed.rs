@@ -1,4 +1,5 @@
-//! Compares Docker's network options that determine which containers are reachable, and with which source address.
+//! Compares Docker's network options that determine which containers are reachable, and with which
+//! source address.
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::*;
@@ -25,7 +26,8 @@ fn gateway_mode_masquerade_and_icc_options_behave_as_with_the_bridge_driver() {
             "bridge.gateway_mode_ipv4=nat-unprotected bridge.gateway_mode_ipv6=routed",
             [HOST_IPS[0], inside[1]],
         ),
-        // Uses the gateway mode `nat-unprotected`, because with `nat` Docker 28 drops replies to an unmasqueraded container address.
+        // Uses the gateway mode `nat-unprotected`, because with `nat` Docker 28 drops replies to an
+        // unmasqueraded container address.
         (
             "bridge.enable_ip_masquerade=false bridge.gateway_mode_ipv4=nat-unprotected \
              bridge.gateway_mode_ipv6=nat-unprotected",

@@ -1,8 +1,10 @@
-//! DHCP and router advertisements, with dhcpcd and BusyBox as clients, and dnsmasq as a LAN's server.
+//! DHCP and router advertisements, with dhcpcd and BusyBox as clients, and dnsmasq as a LAN's
+//! server.
 
 use super::*;
 
-/// Runs dhcpcd with Debian's configuration, but without the wait for address conflicts. Its hook appends what it gets to the returned file.
+/// Runs dhcpcd with Debian's configuration, but without the wait for address conflicts. Its hook
+/// appends what it gets to the returned file.
 fn start_dhcpcd(testbed: &Testbed<()>, guest: &Container) -> (Program, PathBuf) {
     let options = testbed.directory().join(guest.name()).with_extension("options");
     let hook =

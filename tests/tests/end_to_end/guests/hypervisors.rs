@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/guide/guests.md` with QEMU and libvirt. The guest is emulated, and boots from `tests/vm/pack-guest` instead of a disk.
+//! Runs the commands of `docs/guide/guests.md` with QEMU and libvirt. The guest is emulated, and
+//! boots from `tests/vm/pack-guest` instead of a disk.
 #![cfg(target_arch = "x86_64")]
 
 use super::*;
@@ -46,7 +47,8 @@ fn start<const N: usize>() -> Testbed<Lan<N>> {
     testbed
 }
 
-/// Waits for the guest, and checks its resolver, and that it reaches the LAN's router from the address of its host.
+/// Waits for the guest, and checks its resolver, and that it reaches the LAN's router from the
+/// address of its host.
 fn check_guest<const N: usize>(testbed: &Testbed<Lan<N>>, host: usize) {
     let in_guest = |script: &str| format!("echo '{script}' | {GUEST_SHELL}");
     let machine = &testbed.hosts[host];

@@ -6,7 +6,8 @@ use super::*;
 
 const BRIDGE_GROUP: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
 
-/// Gives a host a second card in the network `vms`, with a cable to a bridge in the LAN's namespace. That end is named like the host.
+/// Gives a host a second card in the network `vms`, with a cable to a bridge in the LAN's
+/// namespace. That end is named like the host.
 fn add_card(hosts: &Hosts<'_>, host: usize, bridge: &str) {
     let (name, netns) = (hosts.hosts[host].name(), hosts.hosts[host].netns_name());
     hosts.lan.exec(&format!(

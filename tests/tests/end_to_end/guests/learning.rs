@@ -4,7 +4,8 @@ use tests::raw::test_frame;
 
 use super::*;
 
-/// Replaces a host's heddle with the kernel's VXLAN, whose device `vx` has the addresses of guest 12.
+/// Replaces a host's heddle with the kernel's VXLAN, whose device `vx` has the addresses of
+/// guest 12.
 fn use_kernel_vxlan(hosts: &mut Hosts<'_>, host: usize) {
     hosts.site.switches[host].take().unwrap().stop().unwrap();
     let tunnel = format!("type vxlan id 5000 remote {} dstport 4789", Site::address(0));

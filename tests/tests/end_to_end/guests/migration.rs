@@ -70,7 +70,8 @@ fn connections_and_rules_move_with_the_guest(fabric: Fabric, flags: &str) {
     }
 }
 
-/// A guest announces the addresses of one that may move to its host, and sends that host's notice to the others.
+/// A guest announces the addresses of one that may move to its host, and sends that host's notice
+/// to the others.
 fn guest_cannot_take_anothers_addresses(fabric: Fabric) {
     let testbed = Testbed::empty();
     let (hosts, _mover, mut fixed) = start(&testbed, fabric, "");

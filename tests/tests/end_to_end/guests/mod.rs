@@ -118,7 +118,8 @@ impl Drop for Hosts<'_> {
 struct Program(Child);
 
 impl Program {
-    /// Runs a script with private `/run/dhcpcd`, `/var/lib` and process IDs. Its output goes to the test's.
+    /// Runs a script with private `/run/dhcpcd`, `/var/lib` and process IDs. Its output goes to the
+    /// test's.
     fn start(namespace: &Container, script: &str) -> Self {
         let script = format!(
             "mount --mkdir -t tmpfs run /run/dhcpcd; mount -t tmpfs lib /var/lib; {script}"

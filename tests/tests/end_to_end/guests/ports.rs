@@ -6,7 +6,8 @@ use super::*;
 
 const NOBODY: u32 = 65534;
 
-/// Whether a user without capabilities can open a TAP. The mode of `/dev/net/tun` is left to the distribution.
+/// Whether a user without capabilities can open a TAP. The mode of `/dev/net/tun` is left to the
+/// distribution.
 fn can_open(host: &Container, user: u32, tap: &str) -> bool {
     let script = format!(
         "import fcntl, os, struct; tap = os.open('/dev/net/tun', os.O_RDWR); \

@@ -1,13 +1,16 @@
-//! The baseline for comparison with heddle: Linux bridges and the kernel's NAT, configured as Docker Engine does.
+//! The baseline for comparison with heddle: Linux bridges and the kernel's NAT, configured as
+//! Docker Engine does.
 
 use netdev::netlink::conntrack::Conntrack;
 
 use super::*;
 
-/// Connects the containers of [`super::setup::plan`] with Linux bridges and nftables rules, in place of heddle.
+/// Connects the containers of [`super::setup::plan`] with Linux bridges and nftables rules, in
+/// place of heddle.
 pub(super) fn set_up_bridges(setup: &HostSetup) {
     setup.set_forwarding("host", true);
-    // Disables `br_netfilter`, if it is loaded, so that bridged frames do not pass the IP netfilter hooks.
+    // Disables `br_netfilter`, if it is loaded, so that bridged frames do not pass the IP netfilter
+    // hooks.
     let script = "for file in /proc/sys/net/bridge/bridge-nf-call-ip*; do
         if [ -e $file ]; then echo 0 >$file; fi
     done";
@@ -33,7 +36,8 @@ pub(super) fn create_bridge(setup: &HostSetup, bridge: &str, network: u8, contai
     }
 }
 
-/// Adds DNAT rules, and deletes the conntrack entries of clients that have sent to these ports before.
+/// Adds DNAT rules, and deletes the conntrack entries of clients that have sent to these ports
+/// before.
 pub(super) fn add_dnat(setup: &HostSetup, published_ports: &PublishedPorts) {
     let PublishedPorts { backend, address, ports, target } = published_ports;
     let mut rules = String::new();

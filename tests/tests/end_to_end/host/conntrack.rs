@@ -6,7 +6,8 @@ use netdev::xdp::{BPFFS_TABLES_DIR, TABLES};
 
 use super::*;
 
-/// Extra objects whose names sort before the other networks and before `b`, so that those get new internal IDs at the next start.
+/// Extra objects whose names sort before the other networks and before `b`, so that those get new
+/// internal IDs at the next start.
 const ID_SHIFTING_CONFIG: &str = r#"
 [[network]]
 name = "aaa"
@@ -28,7 +29,8 @@ fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     plan.extra_toml(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
 }
 
-/// The two client-to-service paths, as (client, destination): through the virtual IP, and through the published port.
+/// The two client-to-service paths, as (client, destination): through the virtual IP, and through
+/// the published port.
 fn paths() -> [(&'static str, SocketAddr); 2] {
     [("a", (VIP.parse().unwrap(), ECHO_PORT)), ("outside", (HOST[0], PUBLISHED_PORT))]
         .map(|(client, to)| (client, to.into()))
@@ -39,7 +41,8 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
     restart_with_idle_connections();
 }
 
-/// The test's process has its own mount namespace, as in a container. A tmpfs that heddle mounted there would vanish with the namespace.
+/// The test's process has its own mount namespace, as in a container. A tmpfs that heddle mounted
+/// there would vanish with the namespace.
 #[test]
 fn the_conntrack_table_falls_back_to_a_bpf_pin_in_a_private_mount_namespace() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
@@ -47,7 +50,8 @@ fn the_conntrack_table_falls_back_to_a_bpf_pin_in_a_private_mount_namespace() {
     assert_eq!([entry_count(TABLES), entry_count(BPFFS_TABLES_DIR)], [0, 1]);
 }
 
-/// A client `a` and a server `b`. The host's kernel DNATs every UDP port of [`FOREIGN_VIP`] to the server.
+/// A client `a` and a server `b`. The host's kernel DNATs every UDP port of [`FOREIGN_VIP`] to the
+/// server.
 fn start_with_foreign_dnat() -> (HostSetup, [UdpSocket; 2]) {
     let setup = HostSetup::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
     let rule = format!("-d {FOREIGN_VIP} -p udp -j DNAT --to {}:{ECHO_PORT}", address(1, 3)[0]);
@@ -112,7 +116,8 @@ fn restart_with_idle_connections() -> HostSetup {
                 to.read_exact(&mut [0]).unwrap_or_else(|error| panic!("after {after}: {error}"));
             }
         }
-        // Starts a trace, which removes offloaded flows; those would keep working even if a conntrack entry were lost.
+        // Starts a trace, which removes offloaded flows; those would keep working even if a
+        // conntrack entry were lost.
         let trace =
             KillOnDrop(setup.testbed.command("trace").stdout(Stdio::null()).spawn().unwrap());
         setup.testbed.wait_for_workers("tracing", true);
@@ -136,8 +141,8 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
     let mut setup = HostSetup::start(plan("", &["b", "c"], ""));
     for (backend, name) in [("b", 1), ("c", 2)] {
         let listener = setup.netns(backend).listen(("::", ECHO_PORT));
-        // Sends the backend's ID on connect. If the client then sends a byte, the connection stays open and each byte is answered with the
-        // ID.
+        // Sends the backend's ID on connect. If the client then sends a byte, the connection stays
+        // open and each byte is answered with the ID.
         let serve = move |mut client: TcpStream| {
             if client.write_all(&[name]).is_ok() && client.read_exact(&mut [0]).is_ok() {
                 thread::spawn(move || {
@@ -183,7 +188,8 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
     setup.testbed.upgrade(&[]).unwrap();
     open_until_offloaded(&setup);
     setup.testbed.stop(Exit::Killed);
-    // The tc programs must still handle new connections while the daemon is down, even after a burst of unrelated datagrams.
+    // The tc programs must still handle new connections while the daemon is down, even after a
+    // burst of unrelated datagrams.
     let socket = setup.netns("a").bind_udp(("0.0.0.0", 0));
     (1..2_000).for_each(|port| drop(socket.send_to(b"x", (paths()[0].1.ip(), port))));
     let mut daemonless_conn = setup.netns("a").run(connect).unwrap();
@@ -198,14 +204,16 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
                 connections.iter_mut().for_each(assert_same_backend);
             }
         });
-        // Adding backend `a` changes the Maglev table, which would move a third of the connections if conntrack had lost them.
+        // Adding backend `a` changes the Maglev table, which would move a third of the connections
+        // if conntrack had lost them.
         setup.testbed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
     });
     open_connections.iter_mut().for_each(assert_same_backend);
     wait_until("all segments arrive", || unreceived_segments(&setup) == lost_before);
 }
 
-/// The number of TCP segments that the containers have sent and not received, read while none is sent.
+/// The number of TCP segments that the containers have sent and not received, read while none is
+/// sent.
 fn unreceived_segments(setup: &HostSetup) -> u64 {
     let per_port = |name| ["a", "b", "c"].map(|port| setup.netns(port).snmp_counter("Tcp:", name));
     let read_totals =
@@ -249,7 +257,8 @@ fn high_ports_of_the_gateway_address_reach_the_host_if_no_health_checks_run() {
     setup.netns("a").connect_tcp((address(1, 1)[0], PORT), TIMEOUT).unwrap();
 }
 
-/// A packet socket's virtio-net header cannot describe tunnel or SCTP offloads, so packets that use them would be lost.
+/// A packet socket's virtio-net header cannot describe tunnel or SCTP offloads, so packets that use
+/// them would be lost.
 #[test]
 fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
     let setup = HostSetup::start(plan("", &["b"], "").host("offload = \"off\""));

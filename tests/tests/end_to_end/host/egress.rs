@@ -27,7 +27,8 @@ fn egress_replies_are_not_misdelivered_if_the_source_port_is_a_published_port() 
     compare_with_bridges(check_published_source_ports);
 }
 
-/// With `direct_return`, AF_XDP takes packets for published ports before the kernel's conntrack sees them.
+/// With `direct_return`, AF_XDP takes packets for published ports before the kernel's conntrack
+/// sees them.
 #[test]
 fn egress_replies_are_not_misdelivered_to_a_published_port_with_af_xdp() {
     let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true";
@@ -46,7 +47,8 @@ fn the_obsolete_underlay_masquerade_setting_logs_a_warning_and_kernel_nat_is_use
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     let log = setup.testbed.switch().log_tail();
     assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
-    // The built-in SNAT of earlier releases rewrote source port 700, and intercepted the replies to port 65000.
+    // The built-in SNAT of earlier releases rewrote source port 700, and intercepted the replies to
+    // port 65000.
     let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
     setup.check(&[700, 65_000].map(|port| egress.source_port(port)));
 }
@@ -60,7 +62,8 @@ fn without_masquerading_egress_keeps_its_source_and_ingress_is_blocked() {
     ]);
 }
 
-/// `b` connects from ports that `a` has published. [`HostSetup::check`] fails if `a` receives a reply.
+/// `b` connects from ports that `a` has published. [`HostSetup::check`] fails if `a` receives a
+/// reply.
 fn check_published_source_ports(setup: &mut HostSetup) {
     // The first port is below the range of ephemeral ports, and the second is within that range.
     let ports = [5000, 50_000];
@@ -97,7 +100,8 @@ fn a_reused_address_receives_no_replies_for_its_previous_owner() {
         change(&mut setup, address);
         let new_socket = bind(&setup, "new", address);
         server.send_to(b"for old", old_source).unwrap();
-        // A reply on the new container's own flow takes the same path later, so a misdelivered datagram would arrive before it.
+        // A reply on the new container's own flow takes the same path later, so a misdelivered
+        // datagram would arrive before it.
         let new_server = setup.netns("outside").udp_receiver((OUTSIDE[0], 5061), TIMEOUT);
         new_socket.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
         new_server.send_to(b"for new", new_server.recv_from(&mut [0; 8]).unwrap().1).unwrap();

@@ -15,7 +15,8 @@ fn an_administrators_snat_rule_takes_precedence_over_masquerading() {
     setup.check(&[probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)), egress("c")]);
 }
 
-/// Another program's masquerade rule can choose a source port from the range that heddle's health checks use.
+/// Another program's masquerade rule can choose a source port from the range that heddle's health
+/// checks use.
 #[test]
 fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     for kind in [Kind::Tap, Kind::VethPacket] {

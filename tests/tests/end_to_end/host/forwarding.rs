@@ -1,6 +1,7 @@
 //! heddle enables IP forwarding for its own traffic only, and restores the host's settings.
 //!
-//! The host has a second link to `inner`, whose default routes lead to the host as those of `outside` do.
+//! The host has a second link to `inner`, whose default routes lead to the host as those of
+//! `outside` do.
 
 use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 
@@ -80,7 +81,8 @@ fn packets_without_nat_are_bridged_within_a_foreign_bridge_but_not_routed_to_ano
         probe("sender", OUTSIDE, PORT).expect_blocked(),
     ]);
     assert!(!reaches(reply, &stranger, address(9, 2)));
-    // With `br_netfilter`, the bridged echo request creates a conntrack entry, which the routed request then matches.
+    // With `br_netfilter`, the bridged echo request creates a conntrack entry, which the routed
+    // request then matches.
     for next_hop in [address(8, 3), gateway(8)] {
         setup.run("sender", &format!("ip route replace default via {}", next_hop[0]));
         assert!(!reaches(request, &stranger, address(9, 2)), "via {}", next_hop[0]);
@@ -121,7 +123,8 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
     assert_eq!(setup.forwarding_flags(), [true, true]);
 }
 
-/// Creates a host with links to two external machines, between which it could route. heddle is not started.
+/// Creates a host with links to two external machines, between which it could route. heddle is not
+/// started.
 fn prepare_router(plan: Plan) -> HostSetup {
     let mut setup = HostSetup::prepare(plan);
     setup.add_namespace("inner");
@@ -144,7 +147,8 @@ fn check_router(setup: &mut HostSetup) {
     assert_eq!(has_tables(setup, [NAT_TABLE, GUARD_TABLE]), [true, false]);
 }
 
-/// Probes in both directions between `outside` and `inner`, which succeed only if the host routes between its links.
+/// Probes in both directions between `outside` and `inner`, which succeed only if the host routes
+/// between its links.
 fn transit_probes() -> [Probe; 2] {
     [
         probe("outside", INNER_IPS, PORT).reaches("inner", Address(OUTSIDE)),
@@ -163,7 +167,8 @@ fn has_tables<const N: usize>(setup: &HostSetup, names: [&str; N]) -> [bool; N] 
     names.map(|name| tables.contains(&format!("table inet {name}\n")))
 }
 
-/// A snapshot of all host settings that heddle changes. It omits the route flag `linkdown`, which lags behind the carrier.
+/// A snapshot of all host settings that heddle changes. It omits the route flag `linkdown`, which
+/// lags behind the carrier.
 fn host_settings(setup: &HostSetup) -> Vec<String> {
     let script = "cd /proc/sys/net
         grep . ipv4/ip_forward ipv4/conf/*/forwarding ipv4/conf/*/route_localnet
@@ -181,7 +186,8 @@ const NAT_TABLE: &str = "heddle-out";
 const GUARD_TABLE: &str = "heddle-out-guard";
 const ACCEPT_RA: &str = "/proc/sys/net/ipv6/conf/wan/accept_ra";
 
-/// The NAT rules that a container engine adds for its bridge. They rely on forwarding being enabled already.
+/// The NAT rules that a container engine adds for its bridge. They rely on forwarding being enabled
+/// already.
 const FOREIGN_NAT: &str = r#"table inet foreign {
     chain postrouting {
         type nat hook postrouting priority srcnat

@@ -47,7 +47,8 @@ fn multicast_passes_between_the_host_and_a_container() {
     });
 }
 
-/// Joins an mDNS group with multicast loopback disabled. Returns the socket and the group's socket address.
+/// Joins an mDNS group with multicast loopback disabled. Returns the socket and the group's socket
+/// address.
 fn join_group(
     setup: &HostSetup,
     namespace: &str,
@@ -75,7 +76,8 @@ fn join_group(
     (socket, address)
 }
 
-/// Mimics VPN routing: OpenVPN adds two /1 routes, and wg-quick adds a routing table and a rule that suppresses only the default route.
+/// Mimics VPN routing: OpenVPN adds two /1 routes, and wg-quick adds a routing table and a rule
+/// that suppresses only the default route.
 #[test]
 fn container_routes_take_precedence_over_the_broader_routes_of_a_vpn() {
     let mut setup = HostSetup::prepare(Plan::pair(""));

@@ -1,7 +1,8 @@
 //! heddle and its host's network stack: reachability, egress, published ports and IP forwarding.
 //!
-//! Tests that call [`setup::compare_with_bridges`] run one scenario on Linux bridges with the kernel's NAT and on
-//! heddle. Both must give the stated outcome. The other tests cover features that only heddle has.
+//! Tests that call [`setup::compare_with_bridges`] run one scenario on Linux bridges with the
+//! kernel's NAT and on heddle. Both must give the stated outcome. The other tests cover features
+//! that only heddle has.
 
 mod bridges;
 mod conntrack;

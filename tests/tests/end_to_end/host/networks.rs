@@ -22,7 +22,8 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
             from.send_to(&segment, (address(1, 2)[0], 0)).unwrap();
         };
-        // This probe fills the ARP caches, so the host then forwards each packet before the sender's system call returns.
+        // This probe fills the ARP caches, so the host then forwards each packet before the
+        // sender's system call returns.
         setup.check(&[probe("a", OUTSIDE, PORT).over(Udp).reaches("outside", Address(HOST))]);
         send(&outside, 22, FIN);
         send(&outside, 23, SYN);
@@ -65,7 +66,8 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
     });
 }
 
-/// This test does not compare with a Linux bridge, whose containers can reach every address of the host.
+/// This test does not compare with a Linux bridge, whose containers can reach every address of the
+/// host.
 #[test]
 fn an_internal_network_reaches_the_host_only_at_its_gateway() {
     let mut setup = HostSetup::start(plan(""));

@@ -149,7 +149,8 @@ fn send_signal(testbed: &mut Testbed, name: &str) {
     testbed.host().sh(&format!("kill -{name} {pid}"));
 }
 
-/// Uses connections to a service throughout an outage that is longer than the service's idle timeout.
+/// Uses connections to a service throughout an outage that is longer than the service's idle
+/// timeout.
 fn outlast_timeout(begin: fn(&mut Testbed), end: fn(&mut Testbed)) {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
     let backends = [json!({ "endpoint": "b" })];

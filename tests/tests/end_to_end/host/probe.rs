@@ -59,13 +59,14 @@ pub(super) fn egress(container: &'static str) -> Probe {
     probe(container, OUTSIDE, PORT).reaches("outside", Source::Address(HOST))
 }
 
-/// A probe from the external host to a published port of container `a`, which must see the client's real address.
+/// A probe from the external host to a published port of container `a`, which must see the client's
+/// real address.
 pub(super) fn published_probe(port: u16) -> Probe {
     probe("outside", HOST, port).reaches("a", Source::Address(OUTSIDE))
 }
 
-/// Runs the probes concurrently in two phases. Those that must succeed are retried until they do. Those that must be blocked then run once,
-/// when the network is known to work.
+/// Runs the probes concurrently in two phases. Those that must succeed are retried until they do.
+/// Those that must be blocked then run once, when the network is known to work.
 pub(super) fn run_probes(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
     let (allowed, blocked) = flows.partition(|flow| flow.probe.expected.is_some());
@@ -153,7 +154,8 @@ impl Flow {
         }
     }
 
-    /// Formats a server's reply for comparison with the expected outcome. It includes the source port only if the probe checks it.
+    /// Formats a server's reply for comparison with the expected outcome. It includes the source
+    /// port only if the probe checks it.
     fn describe_reply(&self, setup: &HostSetup, reply: &str) -> String {
         let Some((server, address, port)) = server::parse_reply(reply) else {
             return format!("connected, with the reply {reply:?}");
@@ -169,7 +171,8 @@ impl Flow {
         }
     }
 
-    /// Connects by TCP and returns the reply, which is empty if the connection was accepted and nothing was sent.
+    /// Connects by TCP and returns the reply, which is empty if the connection was accepted and
+    /// nothing was sent.
     fn connect(&self) -> io::Result<String> {
         let socket = self.open_socket(SocketType::STREAM);
         rustix::net::connect(&socket, &self.destination())?;
@@ -228,6 +231,7 @@ impl Flow {
 const BLOCKED_OUTCOME: &str = "blocked";
 
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a probe waits to confirm that no reply comes. It can be short, because a slow machine cannot cause a false failure.
+/// How long a probe waits to confirm that no reply comes. It can be short, because a slow machine
+/// cannot cause a false failure.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(400);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -13,7 +13,8 @@ fn a_published_port_is_reachable_on_every_host_address_and_from_local_clients() 
             probe("host", HOST, 8080).reaches("a", Host),
             probe("host", gateway(1), 8080).reaches("a", Host),
             probe("host", LOOPBACK, 8080).with_family(V4).reaches("a", Host),
-            // The clients are the backend itself, a container of the same network, and a container of another network.
+            // The clients are the backend itself, a container of the same network, and a container
+            // of another network.
             probe("a", HOST, 8080).reaches("a", Host),
             probe("b", HOST, 8080).reaches("a", Host),
             probe("b", gateway(1), 8080).reaches("a", Host),
@@ -68,7 +69,8 @@ fn a_port_is_published_only_on_the_requested_addresses() {
             from_outside(SECOND_ADDRESSES, 8002).reaches("b", Address(OUTSIDE)),
         ]);
 
-        // Makes the external host route 127.0.0.1 to heddle's host, to test that loopback ports are not exposed.
+        // Makes the external host route 127.0.0.1 to heddle's host, to test that loopback ports are
+        // not exposed.
         let script = format!(
             "ip -4 address flush dev lo
              echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
@@ -79,7 +81,8 @@ fn a_port_is_published_only_on_the_requested_addresses() {
         setup.check(&[
             from_outside(HOST, 8004).with_family(V4),
             from_outside(LOOPBACK, 8127).with_family(V4).expect_blocked(),
-            // An external packet for the loopback address does not reach the host's own server either.
+            // An external packet for the loopback address does not reach the host's own server
+            // either.
             from_outside(LOOPBACK, PORT).with_family(V4).expect_blocked(),
         ]);
     });
@@ -95,7 +98,8 @@ fn publishing_works_for_port_65535_a_range_and_a_port_with_stale_conntrack_entri
         setup.publish_ports(&range);
         check_range(setup, &range);
 
-        // Datagrams sent before the port is published create conntrack entries without NAT, which later datagrams would keep alive.
+        // Datagrams sent before the port is published create conntrack entries without NAT, which
+        // later datagrams would keep alive.
         let early_probe = probe("outside", HOST, 5060).over(Udp).source_port(5060);
         setup.check(&[early_probe.expect_blocked()]);
         setup.publish("b", None, 5060);
@@ -147,7 +151,8 @@ fn the_userspace_proxy_serves_a_large_published_port_range() {
     setup.run("host", "nft list ruleset | unshare --net nft -f -");
 }
 
-/// If the userspace proxy replied first, the flow would keep a conntrack entry without NAT for its whole lifetime.
+/// If the userspace proxy replied first, the flow would keep a conntrack entry without NAT for its
+/// whole lifetime.
 #[test]
 fn the_backend_sees_the_real_address_of_a_udp_client_that_sends_during_publishing() {
     let mut setup = HostSetup::start(Plan::pair(""));
@@ -170,7 +175,8 @@ fn the_backend_sees_the_real_address_of_a_udp_client_that_sends_during_publishin
 #[test]
 fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    // Counts leaked UDP packets: those that leave by `wan` for any destination other than the external host.
+    // Counts leaked UDP packets: those that leave by `wan` for any destination other than the
+    // external host.
     setup.nft(&format!(
         "table inet watch {{
             chain postrouting {{
@@ -204,7 +210,8 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
 #[test]
 fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    // Publishes one port first, so that the baseline measurement includes the one-time cost of publishing.
+    // Publishes one port first, so that the baseline measurement includes the one-time cost of
+    // publishing.
     setup.publish("b", None, 8080);
     setup.check(&[probe("outside", HOST, 8080).reaches("b", Address(OUTSIDE))]);
     let fds_and_memory = |setup: &mut HostSetup| {
@@ -225,7 +232,8 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     assert!(bytes < 50_000_000, "{bytes} more bytes of resident memory");
 }
 
-/// Checks the first and last port of a range, and the ports just outside it, on which the container also listens.
+/// Checks the first and last port of a range, and the ports just outside it, on which the container
+/// also listens.
 fn check_range(setup: &mut HostSetup, range: &PublishedPorts) {
     let (first, last) = (*range.ports.start(), *range.ports.end());
     let edge_ports = [("before", first - 1), ("first", first), ("last", last), ("after", last + 1)];
@@ -244,7 +252,8 @@ fn add_second_addresses(setup: &HostSetup) {
     setup.run("host", &script);
 }
 
-/// Adds four links (numbers 2 to 5) between the host and the external host. The host's ends are a veth, a bridge, a macvlan and a TUN.
+/// Adds four links (numbers 2 to 5) between the host and the external host. The host's ends are a
+/// veth, a bridge, a macvlan and a TUN.
 fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     for (device, link) in [("second", 2), ("member", 3), ("lower", 4)] {
         setup.add_veth(device, "outside", &format!("link{link}"));
@@ -261,8 +270,9 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     relay
 }
 
-/// Starts two socat processes that relay packets between a TUN device on the host and one on the external host. socat exits if it writes to
-/// a device that is down, so each creates its device already up and in its final namespace.
+/// Starts two socat processes that relay packets between a TUN device on the host and one on the
+/// external host. socat exits if it writes to a device that is down, so each creates its device
+/// already up and in its final namespace.
 fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [KillOnDrop; 2] {
     let (host_end, peer_end) = UnixDatagram::pair().unwrap();
     let tunnel_ends = [("host", host_device, host_end), ("outside", peer_device, peer_end)];

@@ -56,7 +56,8 @@ pub(super) fn start_raw(netns: &Netns, name: &'static str) {
     }
 }
 
-/// A raw socket for [`EXPERIMENTAL_PROTOCOL`]. It takes the same calls as a UDP socket, with port 0.
+/// A raw socket for [`EXPERIMENTAL_PROTOCOL`]. It takes the same calls as a UDP socket, with
+/// port 0.
 pub(super) fn raw_socket(family: AddressFamily) -> UdpSocket {
     let protocol = Protocol::from_raw(EXPERIMENTAL_PROTOCOL);
     socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol)).unwrap().into()
@@ -70,7 +71,8 @@ pub(super) fn receive(socket: &UdpSocket, has_header: bool) -> io::Result<(Strin
     Ok((String::from_utf8_lossy(&bytes[payload_offset..length]).into_owned(), source))
 }
 
-/// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts it.
+/// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts
+/// it.
 pub(super) fn tftp_request(number: usize) -> String {
     format!("{REQUEST_PREFIX}{number}\0octet\0")
 }

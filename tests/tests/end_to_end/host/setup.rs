@@ -6,8 +6,8 @@
 //! d (db, internal) ─┘
 //! ```
 //!
-//! Every namespace runs a server at [`PORT`]. The neighbour's default routes lead to the host, so only
-//! the host's rules keep it from the containers.
+//! Every namespace runs a server at [`PORT`]. The neighbour's default routes lead to the host, so
+//! only the host's rules keep it from the containers.
 
 use ipnet::IpNet;
 
@@ -46,7 +46,8 @@ pub(super) struct PublishedPorts {
     pub(super) target: u16,
 }
 
-/// Runs a scenario on Linux bridges, on heddle's workers and with flow offload, and compares the outcomes of its probes.
+/// Runs a scenario on Linux bridges, on heddle's workers and with flow offload, and compares the
+/// outcomes of its probes.
 pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
     compare_plan_with_bridges(&plan(""), scenario);
 }
@@ -72,7 +73,8 @@ pub(super) fn plan(web: &str) -> Plan {
     plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
 }
 
-/// The IPv4 and IPv6 addresses with the host part `member` in a network. The gateway is 1, and the first container 2.
+/// The IPv4 and IPv6 addresses with the host part `member` in a network. The gateway is 1, and the
+/// first container 2.
 pub(super) fn address(network: u8, member: u8) -> Addresses {
     Plan::addresses_of(network, member)
 }
@@ -81,7 +83,8 @@ pub(super) fn gateway(network: u8) -> Addresses {
     address(network, 1)
 }
 
-/// The IPv4 and IPv6 addresses with the host part `member` on one of the host's external links. The host itself is 1.
+/// The IPv4 and IPv6 addresses with the host part `member` on one of the host's external links. The
+/// host itself is 1.
 pub(super) const fn link_ips(link: u8, member: u8) -> Addresses {
     let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, link as u16, 0, 0, 0, 0, member as u16);
     [IpAddr::V4(Ipv4Addr::new(198, 18, link, member)), IpAddr::V6(ipv6)]
@@ -95,7 +98,8 @@ impl HostSetup {
         setup
     }
 
-    /// Creates the namespaces and the link between the host and `outside`, without starting heddle. IP forwarding is off everywhere.
+    /// Creates the namespaces and the link between the host and `outside`, without starting heddle.
+    /// IP forwarding is off everywhere.
     pub(super) fn prepare(plan: Plan) -> Self {
         let mut setup = Self {
             testbed: Testbed::prepare(plan),
@@ -122,7 +126,8 @@ impl HostSetup {
         }
     }
 
-    /// Runs the probes, and panics with a list of those whose outcome differs from the expected one.
+    /// Runs the probes, and panics with a list of those whose outcome differs from the expected
+    /// one.
     #[track_caller]
     pub(super) fn check(&mut self, probes: &[Probe]) {
         let mut faults = Vec::new();
@@ -142,8 +147,8 @@ impl HostSetup {
         );
     }
 
-    /// Opens connections for [`echo::round_trip`] over both IP versions. Each row has the client, the
-    /// server and the server's addresses.
+    /// Opens connections for [`echo::round_trip`] over both IP versions. Each row has the client,
+    /// the server and the server's addresses.
     pub(super) fn open_streams(&self, rows: &[(&str, &str, Addresses)]) -> Vec<TcpStream> {
         let mut streams = Vec::new();
         for (client, server, addresses) in rows {
@@ -269,7 +274,8 @@ impl HostSetup {
         }
     }
 
-    /// Starts a namespace's server, and disables IP forwarding and reverse path filtering, which a new namespace can inherit.
+    /// Starts a namespace's server, and disables IP forwarding and reverse path filtering, which a
+    /// new namespace can inherit.
     fn init_namespace(&self, name: &str) {
         self.set_forwarding(name, false);
         self.run(name, "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done");

@@ -39,8 +39,8 @@ pub(crate) trait Backend: Sized {
     /// Creates the device, and a port on it.
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
 
-    /// The kernel's counters of the device. The default implementation is for a veth, where a frame is either received or counted as a TX
-    /// drop.
+    /// The kernel's counters of the device. The default implementation is for a veth, where a frame
+    /// is either received or counted as a TX drop.
     fn kernel_counters(&self) -> KernelCounters {
         let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(device_counters);
         let (rx_accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);
@@ -102,8 +102,8 @@ impl Backend for VethPacket {
         (Self, Box::new(af_packet::Queue::new(PORT, socket)))
     }
 
-    /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
-    /// (`skb_vlan_untag`).
+    /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too
+    /// short for that (`skb_vlan_untag`).
     fn is_dropped_uncounted(frame: &[u8]) -> bool {
         let is_tagged = matches!(frame.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
         is_tagged && frame.len() < 20
@@ -143,8 +143,8 @@ impl Drop for VethXdp {
     }
 }
 
-/// Creates a veth that is up, with jumbo frames and without IPv6, so the kernel sends nothing on it. Returns the index
-/// of heddle's end.
+/// Creates a veth that is up, with jumbo frames and without IPv6, so the kernel sends nothing on
+/// it. Returns the index of heddle's end.
 fn create_veth() -> u32 {
     Netlink::open().unwrap().add_veth(SWITCH_DEVICE, KERNEL_DEVICE, 1, None).unwrap();
     [SWITCH_DEVICE, KERNEL_DEVICE].map(|name| bring_up(name, 9000))[0]

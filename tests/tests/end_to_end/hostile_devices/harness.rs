@@ -49,8 +49,9 @@ impl<E: Backend> Harness<E> {
         Self { socket, backend, switch, generator, uncounted_drops: 0, extra_frames: 0 }
     }
 
-    /// Writes `frames` frames at the kernel's end of the device, in bursts of varying length. For the opposite direction, injects the same
-    /// number at another switch port, addressed to the device.
+    /// Writes `frames` frames at the kernel's end of the device, in bursts of varying length. For
+    /// the opposite direction, injects the same number at another switch port, addressed to the
+    /// device.
     pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> WriteCounts {
         let mut written = WriteCounts::default();
         let mut remaining = frames;
@@ -124,7 +125,8 @@ impl<E: Backend> Harness<E> {
         self.backend.kernel_counters()
     }
 
-    /// The number of frames that the port has read. Its `rx_packets` counter also includes ring overflows, which are subtracted.
+    /// The number of frames that the port has read. Its `rx_packets` counter also includes ring
+    /// overflows, which are subtracted.
     fn frames_read(&self) -> u64 {
         let counters = self.switch.counters(PORT);
         let overflows =
@@ -133,7 +135,8 @@ impl<E: Backend> Harness<E> {
     }
 }
 
-/// Redirects a frame so that it enters at a port without anti-spoofing and is addressed to the endpoint on the device under test.
+/// Redirects a frame so that it enters at a port without anti-spoofing and is addressed to the
+/// endpoint on the device under test.
 fn addressed_to_device(mut input: InputFrame) -> InputFrame {
     if let Some(destination) = input.frame.get_mut(..6) {
         destination.copy_from_slice(&[2, 0, 0, 0, 9, 0]);

@@ -1,8 +1,8 @@
-//! Malformed frames over real devices. A packet socket writes them with offload requests at the kernel's end, and
-//! heddle's counters must agree with the kernel's.
+//! Malformed frames over real devices. A packet socket writes them with offload requests at the
+//! kernel's end, and heddle's counters must agree with the kernel's.
 //!
-//! Each test runs in a network namespace that ends with its thread. `HEDDLE_HOSTILE_FRAMES` sets the number of frames.
-//! The default takes a few seconds.
+//! Each test runs in a network namespace that ends with its thread. `HEDDLE_HOSTILE_FRAMES` sets
+//! the number of frames. The default takes a few seconds.
 #![allow(unsafe_code)]
 
 mod backends;
@@ -35,8 +35,8 @@ fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + '
     let frames = tests::env_number("HEDDLE_HOSTILE_FRAMES", FRAME_COUNT);
     in_a_namespace(move || {
         let mut harness = Harness::<E>::new();
-        // The kernel segments a GSO packet that the device does not support, so only non-GSO frames can be counted
-        // exactly.
+        // The kernel segments a GSO packet that the device does not support, so only non-GSO frames
+        // can be counted exactly.
         let without_gso = harness.write(frames, |header| header.gso_type = 0);
         harness.assert_all_counted(without_gso.sent);
         let with_gso = harness.write(frames, |_| ());

@@ -6,7 +6,8 @@ use super::nodes::{lan_address, poll_until};
 use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
 use super::workload::*;
 
-/// The number of connections per load-balancing check. The probability that all go to the same one of two backends is 2^-31.
+/// The number of connections per load-balancing check. The probability that all go to the same one
+/// of two backends is 2^-31.
 const SAMPLES: usize = 32;
 
 /// Runs all connectivity checks that do not modify a Kubernetes object.
@@ -97,8 +98,8 @@ fn check_external_clients(workload: &Workload, family: Family) {
     }
 }
 
-/// Checks backend changes: a UDP flow moves off a removed backend, a TCP connection stays on it, and a terminating backend is used only if
-/// no other is left.
+/// Checks backend changes: a UDP flow moves off a removed backend, a TCP connection stays on it,
+/// and a terminating backend is used only if no other is left.
 pub(super) fn check_changes(workload: &mut Workload) {
     let families = workload.nodes.settings.families;
     workload.set_selector("moving", Far);
@@ -112,7 +113,8 @@ pub(super) fn check_changes(workload: &mut Workload) {
             workload.set_selector("moving", Near);
         }
         for (stream, socket) in &mut connections {
-            // The flow moves only after a delay, because kube-proxy deletes conntrack entries after it has changed its rules.
+            // The flow moves only after a delay, because kube-proxy deletes conntrack entries after
+            // it has changed its rules.
             poll_until(&format!("the UDP flow reaches {backend:?}"), || {
                 request_banner(socket).ok().filter(|(server, _)| *server == backend as usize)
             });
@@ -165,7 +167,8 @@ pub(super) fn check_upgrades(workload: &Workload) {
     loads.into_iter().for_each(|load| assert!(!load.stop().is_empty()));
 }
 
-/// The server's number and the client address that it sees, which must be the same over TCP and UDP.
+/// The server's number and the client address that it sees, which must be the same over TCP and
+/// UDP.
 #[track_caller]
 fn greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
     let greeting = tcp_banner(client, server);

@@ -1,5 +1,6 @@
-//! Two Kubernetes nodes on a LAN: the API server, etcd and the EndpointSlice controller on the first, and containerd,
-//! a kubelet and kube-proxy on each. Pods name their nodes, so there is no scheduler.
+//! Two Kubernetes nodes on a LAN: the API server, etcd and the EndpointSlice controller on the
+//! first, and containerd, a kubelet and kube-proxy on each. Pods name their nodes, so there is no
+//! scheduler.
 
 use std::env;
 
@@ -54,7 +55,8 @@ pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
     format!("{prefix}{number}").parse().unwrap()
 }
 
-/// Polls until `attempt` returns a value. The interval is long, because each attempt puts load on the API server.
+/// Polls until `attempt` returns a value. The interval is long, because each attempt puts load on
+/// the API server.
 #[track_caller]
 pub(super) fn poll_until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     within(what, KUBERNETES_TIMEOUT, || {
@@ -70,7 +72,8 @@ impl Nodes {
     pub(super) fn start(settings: Settings) -> Self {
         let testbed = Testbed::empty();
         let router = testbed.add_namespace("outside");
-        // The bridge gets a fixed MAC address. Otherwise it would inherit a port's, which changes when a node reboots.
+        // The bridge gets a fixed MAC address. Otherwise it would inherit a port's, which changes
+        // when a node reboots.
         router.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
         stdout_of(
@@ -104,7 +107,8 @@ impl Nodes {
         self.machines[1].start_heddle();
     }
 
-    /// Runs an idempotent `kubectl` command, and retries it once, because a busy API server can time out.
+    /// Runs an idempotent `kubectl` command, and retries it once, because a busy API server can
+    /// time out.
     pub(super) fn kubectl(&self, arguments: &str) {
         self.machines[0].run(&format!("kubectl {arguments} || kubectl {arguments}"));
     }
@@ -115,8 +119,8 @@ impl Nodes {
         self.kubectl(&format!("apply --server-side --validate=false --filename - <<< '{list}'"));
     }
 
-    /// Lists the objects at a Kubernetes API path, or nothing while the API is unavailable. It uses curl, which needs less CPU time than
-    /// kubectl.
+    /// Lists the objects at a Kubernetes API path, or nothing while the API is unavailable. It uses
+    /// curl, which needs less CPU time than kubectl.
     pub(super) fn list<T: DeserializeOwned>(&self, path: &str) -> Vec<T> {
         let request = format!("curl -sfk --oauth2-bearer test https://192.0.2.11:6443{path}");
         let response = self.machines[0].try_run(&request).stdout;
@@ -178,7 +182,8 @@ impl Nodes {
         ));
     }
 
-    /// Joins an IPv4 and an IPv6 value into one Kubernetes flag value, omitting an IP version that is not enabled.
+    /// Joins an IPv4 and an IPv6 value into one Kubernetes flag value, omitting an IP version that
+    /// is not enabled.
     fn join_enabled_families(&self, values: [&str; 2]) -> String {
         values[..self.settings.families.len()].join(",")
     }

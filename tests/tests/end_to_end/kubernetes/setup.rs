@@ -1,4 +1,5 @@
-//! Tests `heddle setup --pod-range` and the CNI configuration that the daemon writes, without running Kubernetes.
+//! Tests `heddle setup --pod-range` and the CNI configuration that the daemon writes, without
+//! running Kubernetes.
 
 use tests::prelude::*;
 

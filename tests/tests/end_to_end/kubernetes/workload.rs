@@ -1,15 +1,18 @@
-//! The pods and services of the tests. The test process runs an echo server in each pod's network namespace.
+//! The pods and services of the tests. The test process runs an echo server in each pod's network
+//! namespace.
 
 use serde::Deserialize;
 use tests::prelude::*;
 
 use super::nodes::{NODE_NAMES, Nodes, poll_until};
 
-/// The ports of every pod. The server on the second port identifies itself by the pod's number plus [`SECOND_PORT_ID_OFFSET`].
+/// The ports of every pod. The server on the second port identifies itself by the pod's number plus
+/// [`SECOND_PORT_ID_OFFSET`].
 pub(super) const PORTS: [u16; 2] = [8080, 9090];
 pub(super) const SECOND_PORT_ID_OFFSET: usize = 100;
 pub(super) const HOST_PORT: u16 = 7000;
-/// The node ports of the services `far` and `local`, followed by the health-check node port of `local`.
+/// The node ports of the services `far` and `local`, followed by the health-check node port of
+/// `local`.
 pub(super) const NODE_PORTS: [u16; 3] = [30_080, 30_081, 30_082];
 /// The addresses of the load balancer of the service `local`.
 pub(super) const EXTERNAL_IPS: [&str; 2] = ["198.51.100.1", "2001:db8:100::1"];
@@ -185,7 +188,8 @@ impl Workload {
         self.cluster_ips[service][family as usize]
     }
 
-    /// Changes a service's selector to match `pod`, and waits until kube-proxy has applied the change.
+    /// Changes a service's selector to match `pod`, and waits until kube-proxy has applied the
+    /// change.
     pub(super) fn set_selector(&mut self, name: &str, pod: Pod) {
         self.nodes.apply(&[service(name, pod.services()[0], json!({}))]);
         let families = self.nodes.settings.families;
@@ -203,7 +207,8 @@ impl Workload {
         self.endpoints_by_service().remove(service).unwrap_or_default()
     }
 
-    /// Waits until kube-proxy has applied all earlier changes. It applies changes in order, so a newly created service acts as a barrier.
+    /// Waits until kube-proxy has applied all earlier changes. It applies changes in order, so a
+    /// newly created service acts as a barrier.
     pub(super) fn wait_for_proxies(&mut self) {
         let name = format!("barrier-{}", self.cluster_ips.len());
         self.nodes.apply(&[service(&name, "near", json!({}))]);
@@ -239,8 +244,8 @@ impl Workload {
                 let addresses = status["podIPs"].as_array()?.iter();
                 let addresses: Vec<_> =
                     addresses.map(|ip| IpAddr::deserialize(&ip["ip"]).unwrap()).collect();
-                // After a reboot, the pod's status lists the old sandbox's address at first, so the address is compared with the
-                // namespace's.
+                // After a reboot, the pod's status lists the old sandbox's address at first, so the
+                // address is compared with the namespace's.
                 let is_current =
                     self.pod(pod).exec("ip address").contains(&format!(" {}/", addresses[0]));
                 let is_ready = status["containerStatuses"][0]["ready"] == (pod != Pod::Unready);

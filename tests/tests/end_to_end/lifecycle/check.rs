@@ -27,7 +27,8 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    /// Starts the probes, and blocks the forbidden routes once those have shown that they would pass otherwise.
+    /// Starts the probes, and blocks the forbidden routes once those have shown that they would
+    /// pass otherwise.
     pub(super) fn start(site: &mut Site) -> Self {
         let wiretap = Wiretap::start(site);
         let probes = Probes::start(site, &routes(site.layout, site.host.version));
@@ -37,7 +38,8 @@ impl Observer {
         assert!(closed.is_empty(), "closed without a rule: {closed:?}\n{}", site.logs());
         site.block();
         let checked_requests = probes.forbidden().map(Probe::sent).collect();
-        // The first round ends when all routes work, and the second leaves no request from before that.
+        // The first round ends when all routes work, and the second leaves no request from before
+        // that.
         for _ in 0..2 {
             let started = Instant::now();
             let silent = wait_for_replies(&probes, started, CONVERGENCE_TIMEOUT);
@@ -116,7 +118,8 @@ impl Observer {
     }
 }
 
-/// The requests before `until` that have failed or have no reply, although `cost` does not allow that.
+/// The requests before `until` that have failed or have no reply, although `cost` does not allow
+/// that.
 fn excess_cost(
     probe: &Probe,
     cost: Cost,
@@ -175,7 +178,8 @@ fn wait_for_replies(probes: &Probes, time: Instant, timeout: Duration) -> Vec<St
     wait_for_all(probes.allowed(), timeout, has_replies)
 }
 
-/// Waits until `condition` has held for each probe. Returns the names of those for which it has not by the timeout.
+/// Waits until `condition` has held for each probe. Returns the names of those for which it has not
+/// by the timeout.
 fn wait_for_all<'a>(
     probes: impl Iterator<Item = &'a Probe>,
     timeout: Duration,

@@ -15,7 +15,8 @@ const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/referenc
 const START_MARKER: &str = "<!-- generated: lifecycle -->\n";
 const END_MARKER: &str = "<!-- end -->";
 
-/// The most that an event may cost. Each class includes the ones before it, and none depends on the machine's speed.
+/// The most that an event may cost. Each class includes the ones before it, and none depends on the
+/// machine's speed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cost {
     /// No packet is lost, and requests get their replies while the event lasts.
@@ -24,7 +25,8 @@ pub(super) enum Cost {
     Delay,
     /// Packets may be lost. No connection is reset, refused or moved to another backend.
     Loss,
-    /// Connections that were open when the process exited may be reset or moved. No later one is refused.
+    /// Connections that were open when the process exited may be reset or moved. No later one is
+    /// refused.
     Resets,
     /// Requests may fail with an error.
     Errors,
@@ -84,7 +86,8 @@ const TABLE: &[Row] = &[
         &[Stop, LongStop],
         [Nothing, Nothing, Loss, Loss, Errors, Loss, Loss, Errors],
     ),
-    // The old process hands over no DNS socket or query, and ends its gossip when the handoff begins.
+    // The old process hands over no DNS socket or query, and ends its gossip when the handoff
+    // begins.
     row(
         "upgrade from 0.3.0",
         &[Upgrade],

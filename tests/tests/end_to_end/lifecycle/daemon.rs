@@ -45,7 +45,8 @@ impl Daemon {
         self.switch.as_mut().expect("heddle is running")
     }
 
-    /// Ends the process. The stored descriptors stay open, as after a crash or in `systemctl restart`.
+    /// Ends the process. The stored descriptors stay open, as after a crash or in
+    /// `systemctl restart`.
     pub(super) fn end(&mut self, exit: Exit) {
         let switch = self.switch.take().expect("heddle is running");
         match exit {
@@ -67,13 +68,15 @@ impl Daemon {
         command
     }
 
-    /// Follows the daemon to its new process. `report` is the output of [`Daemon::upgrade_command`].
+    /// Follows the daemon to its new process. `report` is the output of
+    /// [`Daemon::upgrade_command`].
     pub(super) fn follow_upgrade(&mut self, testbed: &Testbed<()>, report: &str) {
         let report: Value = serde_json::from_str(report).unwrap();
         let pid = report["pid"].as_u64().unwrap().try_into().unwrap();
         self.switch().follow(testbed.lab(), pid).unwrap();
         self.set_current();
-        // The command returns before the new process has finished its start, whereas the API responds only then.
+        // The command returns before the new process has finished its start, whereas the API
+        // responds only then.
         self.client.show("ports");
     }
 
@@ -83,7 +86,8 @@ impl Daemon {
         self.binary = heddle();
     }
 
-    /// Repeats a command until it succeeds, which may need a leader or a change from the other host.
+    /// Repeats a command until it succeeds, which may need a leader or a change from the other
+    /// host.
     pub(super) fn run(&self, arguments: &(impl Args + ?Sized)) -> String {
         let mut command = self.client.command_with(&self.binary, arguments);
         retry(&arguments.to_args().join(" "), || result_of(&mut command))

@@ -36,7 +36,8 @@ pub(crate) enum Event {
     Suspension,
     /// `systemctl stop`, and a start after peers have noticed.
     Stop,
-    /// Like [`Event::Stop`], for [`LONG_STOP`]. The containers also have to resolve their neighbours again.
+    /// Like [`Event::Stop`], for [`LONG_STOP`]. The containers also have to resolve their
+    /// neighbours again.
     LongStop,
 }
 
@@ -65,7 +66,8 @@ impl Event {
         Self::Stop,
     ];
 
-    /// Causes the event. While the daemon is down or its successor is suspended, calls `hold` with the least time to stay so.
+    /// Causes the event. While the daemon is down or its successor is suspended, calls `hold` with
+    /// the least time to stay so.
     pub(super) fn cause(self, site: &mut Site, mut hold: impl FnMut(Duration)) -> Timeline {
         let silence = if site.layout == Layout::Alone { MOMENT } else { NOTICED_SILENCE };
         let began = Instant::now();
@@ -135,7 +137,8 @@ impl Timeline {
     }
 }
 
-/// Runs `heddle upgrade`, suspends the new process during `hold`, and then sends it `signal`. Returns the command's output.
+/// Runs `heddle upgrade`, suspends the new process during `hold`, and then sends it `signal`.
+/// Returns the command's output.
 fn interrupt_upgrade(site: &Site, hold: impl FnOnce(), signal: Signal) -> Result<String, String> {
     let mut log = fs::File::open(site.log_path()).unwrap();
     log.seek(SeekFrom::End(0)).unwrap();

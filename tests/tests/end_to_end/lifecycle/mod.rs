@@ -1,7 +1,9 @@
-//! Every lifecycle event of the daemon under every kind of traffic, on a host alone and in a cluster.
+//! Every lifecycle event of the daemon under every kind of traffic, on a host alone and in a
+//! cluster.
 //!
-//! [`probe`]s run on all [`route`]s of a [`site`] while [`event`]s hit one host, in the order that `HEDDLE_SEED`
-//! selects. After each event, [`check`] compares what the probes saw with the table in [`costs`].
+//! [`probe`]s run on all [`route`]s of a [`site`] while [`event`]s hit one host, in the order that
+//! `HEDDLE_SEED` selects. After each event, [`check`] compares what the probes saw with the table
+//! in [`costs`].
 
 mod check;
 mod costs;

@@ -1,5 +1,5 @@
-//! The hosts and containers. Events hit `host`, at 192.0.2.11. In a cluster, `peer` is at 192.0.2.12. Both are on a
-//! bridge in the namespace `outside`, which is their router at 192.0.2.1.
+//! The hosts and containers. Events hit `host`, at 192.0.2.11. In a cluster, `peer` is at
+//! 192.0.2.12. Both are on a bridge in the namespace `outside`, which is their router at 192.0.2.1.
 
 use std::fmt::Write as _;
 
@@ -33,7 +33,8 @@ const LOCAL_ENDPOINTS: [(&str, &str, &[&str]); 6] = [
     ("neighbour", "other", &["10.9.2.10"]),
 ];
 
-/// The name, network and address of each endpoint in an overlay. Those named `peer-…` are on the peer.
+/// The name, network and address of each endpoint in an overlay. Those named `peer-…` are on the
+/// peer.
 const OVERLAY_ENDPOINTS: [(&str, &str, &str); 6] = [
     ("clear", "clear-net", "10.9.3.100"),
     ("backend", "clear-net", "10.9.3.101"),
@@ -131,7 +132,8 @@ impl Site {
         }
     }
 
-    /// Connects to the local service until the kernel has a service flow for it. Its backends must be listening.
+    /// Connects to the local service until the kernel has a service flow for it. Its backends must
+    /// be listening.
     pub(super) fn start_service_flows(&self) {
         let service = SocketAddr::new(ip(LOCAL_VIP), ECHO_PORT);
         let is_service_flow = |flow: &flows::Flow| {
@@ -167,7 +169,8 @@ impl Site {
         self.start_host();
     }
 
-    /// Follows the host's daemon to its new process. `report` is the output of [`Daemon::upgrade_command`].
+    /// Follows the host's daemon to its new process. `report` is the output of
+    /// [`Daemon::upgrade_command`].
     pub(super) fn follow_upgrade(&mut self, report: &str) {
         self.host.follow_upgrade(&self.testbed, report);
     }
@@ -315,10 +318,12 @@ fn local_service_toml() -> String {
     service_toml("front", json!({ "vip": LOCAL_VIP, "ports": ports, "backends": backends }))
 }
 
-/// An ACL that keeps one endpoint from [`BLOCKED_PORT`]. It would let everything pass if that name were unknown.
+/// An ACL that keeps one endpoint from [`BLOCKED_PORT`]. It would let everything pass if that name
+/// were unknown.
 fn acl(client: &str) -> [String; 4] {
     let deny = |protocol| format!("deny {protocol} from {client} port {BLOCKED_PORT}");
-    // Otherwise a reply that is under way when the ACL is added would open the flow from the other side.
+    // Otherwise a reply that is under way when the ACL is added would open the flow from the other
+    // side.
     let deny_outgoing = format!("deny udp to {client}");
     [deny("tcp"), deny("udp"), deny_outgoing, "allow any".to_owned()]
 }

@@ -35,7 +35,8 @@ impl Wiretap {
     }
 }
 
-/// Whether a frame has two adjacent addresses with this prefix at any offset, as an IPv4 header has.
+/// Whether a frame has two adjacent addresses with this prefix at any offset, as an IPv4 header
+/// has.
 fn has_addresses_in(frame: &[u8], prefix: [u8; 3]) -> bool {
     frame.windows(7).any(|bytes| bytes[..3] == prefix && bytes[4..] == prefix)
 }

@@ -6,8 +6,8 @@ use super::topology::{Driver, Path, Topology};
 use super::workload::{Case, Exchange, IDLE_TIME, Pool, Workload};
 use tests::prelude::*;
 
-/// The deterministic part of a case's result: the number of successful exchanges, their distinct observations, and a count per error
-/// message.
+/// The deterministic part of a case's result: the number of successful exchanges, their distinct
+/// observations, and a count per error message.
 #[derive(PartialEq, Eq, Default, Debug)]
 struct Outcome {
     succeeded: usize,

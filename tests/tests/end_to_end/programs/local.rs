@@ -13,7 +13,8 @@ use tests::prelude::*;
 use super::program::Program;
 use super::topology::{Driver, Path, Route};
 
-/// The source address of the host's connections to a port published at 127.0.0.1: with a Linux bridge, and with heddle.
+/// The source address of the host's connections to a port published at 127.0.0.1: with a Linux
+/// bridge, and with heddle.
 pub(super) const HOST_SOURCE_ADDRESSES: [IpAddr; 2] =
     [GATEWAY, IpAddr::V4(Ipv4Addr::new(169, 254, 104, 2))];
 
@@ -110,7 +111,8 @@ impl LocalHost {
             "meta l4proto . th dport {{ {ports} }} dnat ip to numgen inc mod {count} map {{ {backends} }}"
         );
         match path {
-            // The DNAT rule goes into the client's namespace, so that backends see the client's address.
+            // The DNAT rule goes into the client's namespace, so that backends see the client's
+            // address.
             Path::Vip | Path::BalancedVip => {
                 let rules = format!(
                     "add table inet vip

@@ -1,9 +1,10 @@
-//! Runs real servers and clients from Debian over every network path, and expects the same results with heddle as with the kernel.
+//! Runs real servers and clients from Debian over every network path, and expects the same results
+//! with heddle as with the kernel.
 //!
-//! A case is a program with a workload. It runs on a Linux bridge with nftables, on heddle with default
-//! settings, and on heddle with offload off. The outcomes must be equal. While connection pools idle,
-//! heddle is stopped, killed and upgraded. Each path has a test with a selection of cases, and an ignored one in
-//! [`full`] with all of them.
+//! A case is a program with a workload. It runs on a Linux bridge with nftables, on heddle with
+//! default settings, and on heddle with offload off. The outcomes must be equal. While connection
+//! pools idle, heddle is stopped, killed and upgraded. Each path has a test with a selection of
+//! cases, and an ignored one in [`full`] with all of them.
 
 mod comparison;
 mod local;
@@ -18,7 +19,8 @@ use topology::Path;
 use workload::Case;
 use workload::Workload::{Bulk, Greeting, ManyServers, Pool, Short};
 
-/// Declares two tests per network path: one with the listed cases, and an ignored one with all cases.
+/// Declares two tests per network path: one with the listed cases, and an ignored one with all
+/// cases.
 macro_rules! paths {
     ($($name:ident: $path:ident [$($program:ident $workload:ident),*];)*) => {
         $(#[test]

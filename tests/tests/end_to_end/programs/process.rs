@@ -32,7 +32,8 @@ pub(super) struct Files {
     pub(super) payload: Vec<u8>,
 }
 
-/// A server in its own PID, mount and IPC namespaces, which end when it is dropped or the test is killed.
+/// A server in its own PID, mount and IPC namespaces, which end when it is dropped or the test is
+/// killed.
 pub(super) struct Server {
     init: Child,
     directory: TempDir,
@@ -68,7 +69,8 @@ impl Files {
         files
     }
 
-    /// Builds a command with a clean environment, because the user's could select proxies and configuration files.
+    /// Builds a command with a clean environment, because the user's could select proxies and
+    /// configuration files.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
@@ -86,7 +88,8 @@ impl Server {
         server
     }
 
-    /// Starts a DNS forwarder in the namespace of the client `upstream`. Returns the forwarder and a client that queries it.
+    /// Starts a DNS forwarder in the namespace of the client `upstream`. Returns the forwarder and
+    /// a client that queries it.
     pub(super) fn start_forwarder(upstream: Client<'_>) -> (Self, Client<'_>) {
         let script = include_str!("servers/forwarder.sh");
         let server = Self::spawn(upstream, &format!("FORWARDER_PORT={FORWARDER_PORT}\n{script}"));
@@ -146,7 +149,8 @@ impl<'a> Client<'a> {
     }
 
     fn command(self, wrapper: &str) -> Command {
-        // An absolute path lets `Command` use `posix_spawn`, which avoids forking this large process.
+        // An absolute path lets `Command` use `posix_spawn`, which avoids forking this large
+        // process.
         let mut command = self.files.command(&format!("/usr/bin/{wrapper}"));
         command.stdin(Stdio::piped()).envs([
             ("ADDRESS", self.destination.ip().to_string()),
@@ -160,7 +164,8 @@ impl<'a> Client<'a> {
 
 impl Session {
     pub(super) fn request(&mut self, request: &str) -> Result<Reply, String> {
-        // A write error is ignored: it means that the client has exited, and its output then contains the reply or the error.
+        // A write error is ignored: it means that the client has exited, and its output then
+        // contains the reply or the error.
         let _ = self.child.stdin.as_ref().unwrap().write_all(request.as_bytes());
         let mut text = String::new();
         while self.output.read_line(&mut text).map_err(|error| error.to_string())? > 0 {
@@ -171,7 +176,8 @@ impl Session {
         Err(format!("no reply: {}", text.trim()))
     }
 
-    /// Closes the client's standard input, and returns its remaining output if it exits successfully.
+    /// Closes the client's standard input, and returns its remaining output if it exits
+    /// successfully.
     pub(super) fn finish(mut self) -> Result<Vec<u8>, String> {
         drop(self.child.stdin.take());
         let mut bytes = Vec::new();

@@ -22,19 +22,21 @@ pub(super) struct Spec {
     /// A script that creates the files that all servers of a test share.
     pub(super) prepare_script: Option<&'static str>,
     pub(super) server_script: &'static str,
-    /// A client script that keeps one connection open, and prints a [`Reply`] for each `request` on its standard input.
+    /// A client script that keeps one connection open, and prints a [`Reply`] for each `request` on
+    /// its standard input.
     pub(super) session_script: &'static str,
     pub(super) request: &'static str,
     /// A client script for a single request. If it is `None`, `session_script` is used.
     pub(super) one_shot_script: Option<&'static str>,
-    /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session_script` as a shell
-    /// function.
+    /// A script that uploads the file `payload` and prints its download, on one connection. It can
+    /// call `session_script` as a shell function.
     pub(super) bulk_script: Option<&'static str>,
     /// A substring of the server's banner, for protocols in which the server sends first.
     pub(super) banner: Option<&'static str>,
 }
 
-/// The addresses of a connection as reported by the server. All servers use the format of Redis's `CLIENT INFO`.
+/// The addresses of a connection as reported by the server. All servers use the format of Redis's
+/// `CLIENT INFO`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reply {
     /// The client's address as the server sees it. `None` for dnsmasq, which cannot report it.
@@ -89,7 +91,8 @@ const MARIADB: Spec = Spec {
 
 const POSTGRESQL: Spec = Spec {
     port: 5432,
-    // The symlink bypasses Debian's Perl wrapper for psql, which takes longer to start than psql itself.
+    // The symlink bypasses Debian's Perl wrapper for psql, which takes longer to start than psql
+    // itself.
     prepare_script: Some(
         "ln -s $(dirname $(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1)) postgresql
          install --directory --owner=postgres cluster
@@ -108,7 +111,8 @@ const POSTGRESQL: Spec = Spec {
 
 const REDIS: Spec = Spec {
     port: 6379,
-    // Creates the `redis-server` symlink to the binary in redis-tools. The package redis-server would also install a system service.
+    // Creates the `redis-server` symlink to the binary in redis-tools. The package redis-server
+    // would also install a system service.
     prepare_script: Some("ln -s /usr/bin/redis-check-rdb redis-server"),
     server_script: "../redis-server --port $PORT --protected-mode no --save ''",
     session_script: "redis-cli -h $ADDRESS -p $PORT",

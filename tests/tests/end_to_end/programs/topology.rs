@@ -1,5 +1,5 @@
-//! The paths from a client to its servers. Each has a topology of its own, because a service changes
-//! how heddle forwards the other traffic of its backends.
+//! The paths from a client to its servers. Each has a topology of its own, because a service
+//! changes how heddle forwards the other traffic of its backends.
 
 use api::show::flows;
 use perf::lab::overlay::{Kind, Plan};
@@ -18,7 +18,8 @@ pub(super) enum Path {
     PublishedFromLan,
     Egress,
     Overlay,
-    /// An encrypted overlay. It is compared with unencrypted kernel VXLAN: programs cannot see the difference, and not every kernel has ESP.
+    /// An encrypted overlay. It is compared with unencrypted kernel VXLAN: programs cannot see the
+    /// difference, and not every kernel has ESP.
     EncryptedOverlay,
 }
 
@@ -43,7 +44,8 @@ enum Hosts {
     Overlay(Box<Testbed<Overlay>>),
 }
 
-/// The client and the servers of a network path. The namespace handles are owned, so that heddle can be restarted while a workload runs.
+/// The client and the servers of a network path. The namespace handles are owned, so that heddle
+/// can be restarted while a workload runs.
 pub(super) struct Route {
     pub(super) client: Netns,
     pub(super) destination: IpAddr,

@@ -6,17 +6,20 @@ use super::local::HOST_SOURCE_ADDRESSES;
 use super::process::{Client, Server, Session};
 use super::program::{DNS_PORTS, Program, Reply};
 
-/// The result of one client-server exchange: a description of what the client observed, or its error message.
+/// The result of one client-server exchange: a description of what the client observed, or its
+/// error message.
 pub(super) type Exchange = Result<String, String>;
 
 const NO_BANNER: &str = "connected, but no greeting arrived";
 
-/// The number of connections per workload. The probability that they miss one of three backends is 3 × (2/3)^47, or 2e-8.
+/// The number of connections per workload. The probability that they miss one of three backends is
+/// 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
 /// The time between the starts of two connections.
 const INTERVAL: Duration = Duration::from_millis(25);
 const POOL_SIZE: u16 = 5;
-/// How long pooled connections stay idle: longer than the 3 s after which idle offloaded flows are removed from the kernel.
+/// How long pooled connections stay idle: longer than the 3 s after which idle offloaded flows are
+/// removed from the kernel.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -98,7 +101,8 @@ impl Pool {
     pub(super) fn resume(self) -> Vec<Exchange> {
         concurrently(self.sessions, |result| {
             let (mut session, first_reply) = result?;
-            // The first request offloads the connection's flows again, and the second uses the offloaded path.
+            // The first request offloads the connection's flows again, and the second uses the
+            // offloaded path.
             for _ in 0..2 {
                 let reply = session.request(self.request)?;
                 if reply != first_reply {
@@ -127,7 +131,8 @@ fn short_connection(client: Client<'_>, number: u16) -> Exchange {
     Ok(format!("from {} to {}", observed_source(reply), reply.server))
 }
 
-/// Reads the server's banner with a plain socket, because the ssh client would send its own banner without waiting.
+/// Reads the server's banner with a plain socket, because the ssh client would send its own banner
+/// without waiting.
 fn read_banner(client: Client<'_>) -> Exchange {
     let stream = client.netns.connect_tcp(client.destination, TIMEOUT);
     let mut stream = stream.map_err(|error| error.to_string())?;

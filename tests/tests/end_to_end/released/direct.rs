@@ -1,5 +1,5 @@
-//! Connections that an earlier release NATed over AF_XDP must survive `heddle upgrade` to this version, which sends them through the
-//! kernel.
+//! Connections that an earlier release NATed over AF_XDP must survive `heddle upgrade` to this
+//! version, which sends them through the kernel.
 
 use perf::lab::overlay::Plan;
 use perf::lab::underlay::DEVICE;
@@ -28,7 +28,8 @@ fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     let [inside, outside] = [testbed.container(0), testbed.host(1)].map(Namespace::reopen);
     let [host, server] = [0, 1].map(|host| testbed.host_address(host));
     if !is_routed {
-        // A more specific host route overrides the route to the subnet, so heddle has to use its own SNAT.
+        // A more specific host route overrides the route to the subnet, so heddle has to use its
+        // own SNAT.
         let subnet = if family == V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
         testbed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
     }
@@ -41,7 +42,8 @@ fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
             open_egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
         })
     };
-    // Opens two connections of each kind, so that after the upgrade the client sends first on one and the server on the other.
+    // Opens two connections of each kind, so that after the upgrade the client sends first on one
+    // and the server on the other.
     let mut streams = vec![open_direct(), open_direct()];
     streams.extend([(); 2].map(|()| eventually("the published port", open_published)));
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
@@ -58,7 +60,8 @@ fn check_upgrade(released_binary: &Path, family: Family, is_routed: bool) {
         }
     }
     for (from, to) in [(1, 0), (0, 1)] {
-        // Retries, because the XDP program redirects the old release's SNAT ports until the old process has exited.
+        // Retries, because the XDP program redirects the old release's SNAT ports until the old
+        // process has exited.
         eventually("a datagram", || {
             udp_flow[from].send(b"!").unwrap();
             udp_flow[to].recv(&mut [0]).ok()

@@ -1,4 +1,5 @@
-//! Two hosts on one link, each running any version of heddle, and the API objects that the release fixtures contain.
+//! Two hosts on one link, each running any version of heddle, and the API objects that the release
+//! fixtures contain.
 
 use serde::Deserialize;
 use tests::prelude::*;
@@ -6,7 +7,8 @@ use tests::prelude::*;
 use super::interface::{self, Names};
 use super::release::Release;
 
-/// The timeout of retried operations. It is long enough for a Raft election with an unoptimised binary on a busy machine.
+/// The timeout of retried operations. It is long enough for a Raft election with an unoptimised
+/// binary on a busy machine.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The stored state refers to these namespaces by name, so they cannot have a lab's unique prefix.
 const FIXED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
@@ -15,8 +17,9 @@ pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
 const FRONT_SERVICE: (&str, u16) = ("10.66.0.201", 80);
 const DOCKER_NETWORK: &str = "0123456789abcdef";
 
-/// CLI commands that create one object of every kind. The objects named `first` are removed at the end, so that the others would get
-/// different addresses, VNIs and ports if an upgrade allocated them again.
+/// CLI commands that create one object of every kind. The objects named `first` are removed at the
+/// end, so that the others would get different addresses, VNIs and ports if an upgrade allocated
+/// them again.
 const CREATE_OBJECTS: &str = "\
 network create first --driver overlay --subnet 10.65.0.0/24
 network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
@@ -50,7 +53,8 @@ const OBJECT_ROUTES: &str = "\
     /v1/endpoints/web /v1/endpoints/db /v1/endpoints/queue /v1/networks/secure /v1/networks/plain \
     /v1/networks/local /v1/networks/tagged /v1/networks/trunk";
 
-/// API reports that mix stored state with counters and times, each with the JSON keys that hold the stored state.
+/// API reports that mix stored state with counters and times, each with the JSON keys that hold the
+/// stored state.
 pub(crate) const STORED_STATE_KEYS: [(&str, &[&str]); 5] = [
     ("/v1/networks/docker-0123456789ab", &["name", "driver", "subnets"]),
     ("/v1/ports", &["ports", "name", "network", "kind", "addresses", "state"]),
@@ -135,7 +139,8 @@ impl HostPair {
         }
     }
 
-    /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
+    /// Creates an endpoint on the second host, and connects from it to the service `front` over the
+    /// encrypted overlay.
     pub(crate) fn attach_client(&self, second: &Host<'_>) -> TcpStream {
         echo::serve(&self.web, 80, 1);
         echo::serve(second.netns, 7000, 2);
@@ -149,8 +154,9 @@ impl HostPair {
         open_stream(self.client.netns(), FRONT_SERVICE)
     }
 
-    /// Opens connections that pass the hosts' own network stacks: from each host to the other's published port, and from `web` to a server
-    /// on the second host. Call [`HostPair::attach_client`] first.
+    /// Opens connections that pass the hosts' own network stacks: from each host to the other's
+    /// published port, and from `web` to a server on the second host. Call
+    /// [`HostPair::attach_client`] first.
     pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
         let [first, second] = self.hosts.each_ref().map(Container::netns);
         [
@@ -160,8 +166,8 @@ impl HostPair {
         ]
     }
 
-    /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns the first host's
-    /// metric names as soon as the given check accepts them.
+    /// Joins a second host with a token and sends traffic, so that the first host has a sample of
+    /// every metric. Returns the first host's metric names as soon as the given check accepts them.
     pub(crate) fn metrics_in_use(
         &self,
         first: &Host<'_>,
@@ -178,7 +184,8 @@ impl HostPair {
         ]
         .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
         retry("the metrics", || {
-            // Sends a malformed IGMP message, so that the drop metric of heddle's host stack has a sample.
+            // Sends a malformed IGMP message, so that the drop metric of heddle's host stack has a
+            // sample.
             self.db.sh("echo malformed | socat -u - IP4-SENDTO:224.0.0.22:2");
             for (socket, destination) in &probes {
                 let _ = socket.send_to(b"probe", destination);
@@ -201,7 +208,8 @@ pub(crate) struct Host<'s> {
     pair: &'s HostPair,
     netns: &'s Netns,
     state: PathBuf,
-    /// The binary used for CLI commands. It stays at the version that the host was started with, even after an upgrade.
+    /// The binary used for CLI commands. It stays at the version that the host was started with,
+    /// even after an upgrade.
     cli_binary: PathBuf,
 }
 
@@ -293,7 +301,8 @@ impl Host<'_> {
         });
     }
 
-    /// Runs `heddle upgrade`. Returns the report's messages about ports that were reopened instead of handed over.
+    /// Runs `heddle upgrade`. Returns the report's messages about ports that were reopened instead
+    /// of handed over.
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
         let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();
@@ -310,8 +319,8 @@ impl Host<'_> {
         self.try_run(words).unwrap_or_else(|error| panic!("{error}\n{}", self.switch.log_tail()))
     }
 
-    /// Like [`Host::run`], but retries: the command may fail until the cluster has a leader, or until an update has
-    /// arrived.
+    /// Like [`Host::run`], but retries: the command may fail until the cluster has a leader, or
+    /// until an update has arrived.
     pub(crate) fn run_until_accepted(&self, arguments: &str) -> String {
         retry("a command", || self.try_run(arguments))
     }

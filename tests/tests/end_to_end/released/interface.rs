@@ -1,11 +1,12 @@
-//! Turns help texts, schemas and a metrics page into sets of names, so that two versions can be compared.
-//! Descriptions are left out, because they may change.
+//! Turns help texts, schemas and a metrics page into sets of names, so that two versions can be
+//! compared. Descriptions are left out, because they may change.
 
 use tests::prelude::*;
 
 pub(crate) type Names = BTreeSet<String>;
 
-/// Metric labels with a fixed set of values, which are compared too. The values of other labels are object names or depend on the traffic.
+/// Metric labels with a fixed set of values, which are compared too. The values of other labels are
+/// object names or depend on the traffic.
 const FIXED_LABELS: [&str; 7] =
     ["direction", "kind", "outcome", "pool", "protocol", "role", "state"];
 
@@ -56,7 +57,8 @@ fn help_entries(help: &str) -> Vec<String> {
     entries
 }
 
-/// Expands clap's flag syntax into each spelling: `-w, --write <FILE>` gives `-w VALUE` and `--write VALUE`.
+/// Expands clap's flag syntax into each spelling: `-w, --write <FILE>` gives `-w VALUE` and
+/// `--write VALUE`.
 fn flag_spellings(syntax: &str) -> Vec<String> {
     let placeholder = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
         Some("<") => " VALUE",
@@ -73,8 +75,8 @@ fn annotation<'t>(text: &'t str, label: &str) -> impl Iterator<Item = &'t str> +
     list.into_iter().flat_map(|(list, _)| list.split(", "))
 }
 
-/// Every route, parameter, status, key, type and fixed value of a JSON schema or an OpenAPI document.
-/// References are followed, so the names of definitions may change.
+/// Every route, parameter, status, key, type and fixed value of a JSON schema or an OpenAPI
+/// document. References are followed, so the names of definitions may change.
 pub(crate) fn schema_names(document: &Value) -> Names {
     let mut visitor = SchemaVisitor { document, references: Vec::new(), names: Names::new() };
     visitor.visit(document, "");

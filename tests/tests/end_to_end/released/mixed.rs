@@ -1,4 +1,5 @@
-//! A released binary and the current one in the same cluster, and `heddle upgrade` from the former to the latter.
+//! A released binary and the current one in the same cluster, and `heddle upgrade` from the former
+//! to the latter.
 
 use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};
 use super::*;
@@ -72,7 +73,8 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     for upgraded_host in order {
         let old_objects = hosts[0].fetch_objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
-        // Release 713f164 attaches to a named bridge with a packet socket, whereas later versions add a TAP as a bridge port.
+        // Release 713f164 attaches to a named bridge with a packet socket, whereas later versions
+        // add a TAP as a bridge port.
         let reopens_bridges = release.name == "713f164" && upgraded_host == 0;
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
         let reopen_message =
@@ -89,7 +91,8 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         }
     }
 
-    // The next change by the host that created the service transfers it to the cluster. After that, any host can change it.
+    // The next change by the host that created the service transfers it to the cluster. After that,
+    // any host can change it.
     retry("the handover", || {
         hosts[0].run("service update front --drain 47s");
         let service = hosts[1].run("service inspect front");

@@ -1,8 +1,9 @@
-//! Backward compatibility: the current binary must offer every interface of earlier releases, and load their state.
-//! `tests/released/README.md` describes the fixtures.
+//! Backward compatibility: the current binary must offer every interface of earlier releases, and
+//! load their state. `tests/released/README.md` describes the fixtures.
 
-/// For each release, declares a module `rRELEASE` with one test per listed function, which is called with that [`Release`].
-/// The prefix `before_0_3:` selects only the releases before version 0.3.0.
+/// For each release, declares a module `rRELEASE` with one test per listed function, which is
+/// called with that [`Release`]. The prefix `before_0_3:` selects only the releases before version
+/// 0.3.0.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -52,7 +53,8 @@ fn every_command_and_flag_is_offered(release: &Release) {
     assert_names(&released_names(release, "commands.txt"), &interface::cli_names(&heddle()));
 }
 
-/// Appending `--help` tests a flag or scenario without running it: clap rejects an unknown argument before it handles `--help`.
+/// Appending `--help` tests a flag or scenario without running it: clap rejects an unknown argument
+/// before it handles `--help`.
 #[test]
 fn hidden_flags_and_lab_scenarios_are_accepted() {
     // The released binary passes this flag to the new process during an upgrade.
@@ -99,8 +101,8 @@ fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<
     to_result(changes.collect())
 }
 
-/// Lists the incompatible differences between two responses. New keys are allowed. Lists may gain items or change order in reports, but not
-/// in objects.
+/// Lists the incompatible differences between two responses. New keys are allowed. Lists may gain
+/// items or change order in reports, but not in objects.
 fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
     match (released, current) {
         (Value::Object(old), Value::Object(new)) => {

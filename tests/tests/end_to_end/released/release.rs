@@ -42,7 +42,8 @@ impl Release {
 
     /// Panics unless the binary accepts this release's `every-key.toml`.
     pub(crate) fn check_configuration(&self, binary: &Path) {
-        // Creates a key file, because `heddle check` also reads the key files that the configuration names.
+        // Creates a key file, because `heddle check` also reads the key files that the
+        // configuration names.
         let directory = tempfile::tempdir().unwrap();
         let mut key = tempfile::NamedTempFile::new_in(&directory).unwrap();
         key.write_all("67".repeat(36).as_bytes()).unwrap();

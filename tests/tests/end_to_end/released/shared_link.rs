@@ -99,7 +99,8 @@ fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
     testbed
 }
 
-/// Opens a connection on each path through the host. Paths between host and container are skipped if the release lacks a host route.
+/// Opens a connection on each path through the host. Paths between host and container are skipped
+/// if the release lacks a host route.
 fn open_streams(testbed: &Testbed<Overlay>) -> Vec<TcpStream> {
     let (plan, inside) = (testbed.plan(), testbed.container(0).netns());
     let [host, outside] = [0, 1].map(|host| plan.host_address(host).to_string());

@@ -8,8 +8,8 @@ use redb::{
 use super::hosts::{Host, HostPair, Objects, retry};
 use super::*;
 
-/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
-/// rename of a released one.
+/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other
+/// new name is reported as an accidental rename of a released one.
 const NEW_STATE_NAMES: [&str; 8] = [
     "boot_id",
     "busy-peers",
@@ -20,7 +20,8 @@ const NEW_STATE_NAMES: [&str; 8] = [
     "host.json",
     "reserve",
 ];
-/// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
+/// The tables that keep rows when no object is left: the format number, and addresses in
+/// quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
 test_each_release! {
@@ -36,7 +37,8 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     host.remove_objects();
     host.stop();
 
-    // Leftover rows would show that the current binary does not know one of the released database tables.
+    // Leftover rows would show that the current binary does not know one of the released database
+    // tables.
     let new_contents = Contents::of(&pair.state_dir());
     new_contents.assert_nothing_renamed(&old_contents);
     for (table, rows) in &old_contents.tables {
@@ -63,7 +65,8 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     assert_names(&old_contents.keys, &new_contents.keys);
 }
 
-/// A manager without a Raft snapshot replays its log and takes a new snapshot, which has the JSON keys of the current version.
+/// A manager without a Raft snapshot replays its log and takes a new snapshot, which has the JSON
+/// keys of the current version.
 fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     let pair = HostPair::new(release);
     unpack(release, "manager", &pair);
@@ -71,12 +74,14 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     let new_snapshot = retry("a new snapshot", || {
         let host = pair.start_first(&heddle());
         host.token();
-        // The manager checks once a second whether it has a snapshot, and locks the database while it runs.
+        // The manager checks once a second whether it has a snapshot, and locks the database while
+        // it runs.
         thread::sleep(Duration::from_millis(1200));
         host.stop();
         remove_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
-    // These keys are ignored, because they depend on each host's last request and on the addresses in quarantine.
+    // These keys are ignored, because they depend on each host's last request and on the addresses
+    // in quarantine.
     let is_stable_key = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
     let [released, current] = [old_snapshot, new_snapshot].map(|snapshot| {
         let keys = interface::key_paths(&snapshot, "snapshot").into_iter().filter(is_stable_key);
@@ -103,7 +108,8 @@ fn unpack(release: &Release, name: &str, pair: &HostPair) -> Contents {
     Contents::of(&pair.state_dir())
 }
 
-/// Starts the current binary, and waits until its API returns the same objects as the released binary did.
+/// Starts the current binary, and waits until its API returns the same objects as the released
+/// binary did.
 fn start<'s>(release: &Release, name: &str, pair: &'s HostPair) -> Host<'s> {
     let released = fs::read_to_string(release.fixture(&format!("{name}.json"))).unwrap();
     let released: Objects = serde_json::from_str(&released).unwrap();
@@ -117,7 +123,8 @@ struct Contents {
     files: Names,
     /// The number of rows of each `FILE TABLE`.
     tables: BTreeMap<String, u64>,
-    /// The keys in the JSON files. They are compared explicitly, because a renamed key with a default value would still parse.
+    /// The keys in the JSON files. They are compared explicitly, because a renamed key with a
+    /// default value would still parse.
     keys: Names,
 }
 

@@ -21,8 +21,8 @@ pub(super) struct Clients(Vec<(String, Repeater<Option<Failure>>)>);
 type Failure = (Duration, String);
 
 impl Clients {
-    /// Starts clients of the ingress ports that the step must not disturb. They use TCP only: with IPVS too, a datagram is lost if its
-    /// source port was last used for a task that has stopped.
+    /// Starts clients of the ingress ports that the step must not disturb. They use TCP only: with
+    /// IPVS too, a datagram is lost if its source port was last used for a task that has stopped.
     pub(super) fn start(swarm: &Swarm, step: &Step, stack: &Stack, inventory: &Inventory) -> Self {
         let mut clients = Vec::new();
         for service in &stack.services {

@@ -1,4 +1,5 @@
-//! The parts of Docker Engine's API that describe a running stack. A request costs far less CPU time than the `docker` command.
+//! The parts of Docker Engine's API that describe a running stack. A request costs far less CPU
+//! time than the `docker` command.
 
 use ipnet::Ipv4Net;
 use serde::Deserialize;

@@ -1,4 +1,5 @@
-//! Generates a stack and the steps that change it. Docker accepts every step, and can schedule every task on two hosts.
+//! Generates a stack and the steps that change it. Docker accepts every step, and can schedule
+//! every task on two hosts.
 
 use std::ops::Range;
 
@@ -12,7 +13,8 @@ use super::step::{Change, Step};
 
 /// Services and containers share these, within a network and across networks.
 pub(super) const ALIASES: [&str; 3] = ["db", "cache", "queue"];
-/// The service that every stack has: it has an ingress port, a health check and start-first updates.
+/// The service that every stack has: it has an ingress port, a health check and start-first
+/// updates.
 const FRONT: &str = "front";
 const FIRST_PUBLISHED: u16 = 8080;
 /// A port in host mode allows one task per host.
@@ -75,7 +77,8 @@ impl Generator {
         self.push(Step::Remove);
     }
 
-    /// Attaching is a step of its own, because it can time out while an engine is still creating the network for a task.
+    /// Attaching is a step of its own, because it can time out while an engine is still creating
+    /// the network for a task.
     fn deploy(&mut self, file: &Stack, containers: &[AttachedContainer]) {
         self.push(Step::Deploy(file.clone()));
         if !containers.is_empty() {
@@ -209,7 +212,8 @@ impl Generator {
         }
     }
 
-    /// A port that the service can add, if there is one. Every third shares its target with an existing port.
+    /// A port that the service can add, if there is one. Every third shares its target with an
+    /// existing port.
     fn further_port(&mut self, service: &Service) -> Option<Port> {
         if !service.ports.is_empty() && self.one_in(3) {
             let twin = self.random.choose(&service.ports);

@@ -1,5 +1,5 @@
-//! What the swarm has chosen for a stack: the hosts and addresses of tasks, VIPs, subnets and port numbers. These differ between runs, so
-//! results are compared by service and slot.
+//! What the swarm has chosen for a stack: the hosts and addresses of tasks, VIPs, subnets and port
+//! numbers. These differ between runs, so results are compared by service and slot.
 
 use ipnet::Ipv4Net;
 use tests::prelude::*;
@@ -61,7 +61,8 @@ struct Reader<'a> {
 }
 
 impl Inventory {
-    /// Fails with the reason unless the swarm runs exactly the stack's current tasks and containers.
+    /// Fails with the reason unless the swarm runs exactly the stack's current tasks and
+    /// containers.
     pub(super) fn take(swarm: &Swarm, stack: &Stack) -> Result<Self, String> {
         let manager = &swarm.hosts[MANAGER];
         let services: Vec<engine::Service> = fetch(manager, "/services")?;
@@ -261,7 +262,8 @@ fn ports_by_engine(container: &engine::ContainerSummary) -> Vec<Port> {
     ports.filter(|port| port.address.is_some_and(|ip| ip.is_ipv4())).map(port).collect()
 }
 
-/// The ports that heddle publishes for a container with these addresses. The engine cannot report those of a plugin.
+/// The ports that heddle publishes for a container with these addresses. The engine cannot report
+/// those of a plugin.
 fn ports_by_heddle(machine: &Machine, addresses: &BTreeMap<String, Ipv4Addr>) -> Vec<Port> {
     let view = machine.run("heddle show services --json");
     let view: api::show::services::View = serde_json::from_str(&view).unwrap();

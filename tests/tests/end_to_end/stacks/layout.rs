@@ -6,11 +6,13 @@
 //!                 └─ vpn0            a TUN device, carried in UDP over eth0
 //! ```
 //!
-//! The public LAN and the site always have IPv4, because Docker's routing mesh has no IPv6. The swarm uses either version.
+//! The public LAN and the site always have IPv4, because Docker's routing mesh has no IPv6. The
+//! swarm uses either version.
 
 use tests::prelude::*;
 
-/// The address of the site's server. It also has all of 10.0.0.0/16, from which a swarm takes its first subnets.
+/// The address of the site's server. It also has all of 10.0.0.0/16, from which a swarm takes its
+/// first subnets.
 pub(super) const SITE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
 /// Matches the VXLAN of Docker and of heddle, and ESP in UDP.
 const TUNNEL_PORTS: &str = "udp dport { 4789, 4790, 4500 }";
@@ -217,7 +219,8 @@ impl Layout {
         let port = format!("{}-vpn0", namespace.name());
         let udp_port = 51820 + host;
         let start = |end: &Container, device: &str, peer: String, address: String| {
-            // A real-time process, like a kernel's VPN. Otherwise a busy machine delays packets for seconds, and hosts appear dead.
+            // A real-time process, like a kernel's VPN. Otherwise a busy machine delays packets for
+            // seconds, and hosts appear dead.
             let mut socat = Command::new("chrt");
             socat.args(["--fifo", "1", "socat"]);
             socat.arg(format!("TUN,tun-name={device},iff-no-pi,iff-up"));
@@ -246,8 +249,8 @@ impl Layout {
 }
 
 impl Wiring {
-    /// The number of VXLAN and ESP packets that the hosts have sent, by the name of their device. The router counts them, because XDP and
-    /// tc programs can bypass a host's own netfilter.
+    /// The number of VXLAN and ESP packets that the hosts have sent, by the name of their device.
+    /// The router counts them, because XDP and tc programs can bypass a host's own netfilter.
     pub(super) fn tunnel_packets(&self) -> BTreeMap<String, u64> {
         let listing = self.router.exec("nft --json list counters table netdev tunnels");
         let listing: Value = serde_json::from_str(&listing).unwrap();

@@ -6,8 +6,9 @@ use super::layout::host_name;
 use super::stack::{Driver, STACK};
 use super::swarm::Swarm;
 
-/// Lists one object per line. Chains and rules that serve all networks may appear with the first one, so the ruleset is reduced to the
-/// addresses and ports that a stack can have. The same holds for the veth of flow offload, of which a host has one.
+/// Lists one object per line. Chains and rules that serve all networks may appear with the first
+/// one, so the ruleset is reduced to the addresses and ports that a stack can have. The same holds
+/// for the veth of flow offload, of which a host has one.
 const HOST_STATE: &str = r#"set -e
     docker ps --all --format 'container {{.Names}}'
     ip -brief link | sed -E '/^heddle-[0-9a-f]{8}@/d; s/ .*//; s/^/device /'
@@ -16,7 +17,8 @@ const HOST_STATE: &str = r#"set -e
     ss --no-header --listening --numeric --tcp --udp 'sport >= 8080 and sport < 32768' | awk '{ print "socket", $1, $5 }'
     nft --stateless list ruleset | sed -nE '/\b(10\.(0\.[1-9]|77\.)|(80[89][0-9]|81[0-9]{2}|300[0-9]{2})\b)/s/^\s*/nftables /p'
 "#;
-/// Docker's overlay is no expected value for these: on a busy node, it sometimes keeps a removed network with its namespaces.
+/// Docker's overlay is no expected value for these: on a busy node, it sometimes keeps a removed
+/// network with its namespaces.
 const NETWORK_STATE: &str = r#"
     docker network ls --format 'network {{.Name}}'
     ls /run/docker/netns | sed 's/^/namespace /'

@@ -1,8 +1,9 @@
 //! Generated stacks on generated swarms, with Docker's overlay as the expected value.
 //!
-//! A seed yields a [`layout`] of hosts, and for each stack a file and the steps that change and remove it ([`generator`]). After every step,
-//! tasks, attached containers, hosts and the site must reach and resolve exactly what the [`model`] says. Each test exists once per driver,
-//! with the same stacks and steps: `overlay` validates the model, and `heddle` must equal it.
+//! A seed yields a [`layout`] of hosts, and for each stack a file and the steps that change and
+//! remove it ([`generator`]). After every step, tasks, attached containers, hosts and the site must
+//! reach and resolve exactly what the [`model`] says. Each test exists once per driver, with the
+//! same stacks and steps: `overlay` validates the model, and `heddle` must equal it.
 //!
 //! `HEDDLE_SEED` selects other stacks, and `HEDDLE_STACK` runs only the one with that number.
 

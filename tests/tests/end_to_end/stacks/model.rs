@@ -1,6 +1,7 @@
-//! The expected values: what Docker's overlay does with a stack. The tests with that driver hold this model equal to it, except for
-//! requests that IPVS balances, which not every kernel has. For those, Docker's manual says that a VIP and the routing mesh reach all
-//! running tasks of a service, the mesh at every node.
+//! The expected values: what Docker's overlay does with a stack. The tests with that driver hold
+//! this model equal to it, except for requests that IPVS balances, which not every kernel has. For
+//! those, Docker's manual says that a VIP and the routing mesh reach all running tasks of a
+//! service, the mesh at every node.
 
 use std::ops::Range;
 
@@ -18,7 +19,8 @@ use super::swarm::{SITE, SITE_NAME};
 pub(super) struct Check {
     pub(super) client: Client,
     pub(super) probe: Probe,
-    /// For a request, the servers that reply, as `NAME:PORT`. For a query, the owners of the addresses.
+    /// For a request, the servers that reply, as `NAME:PORT`. For a query, the owners of the
+    /// addresses.
     pub(super) expected: BTreeSet<String>,
     pub(super) needs_ipvs: bool,
 }
@@ -45,7 +47,8 @@ pub(super) enum Probe {
 pub(super) enum Destination {
     /// All addresses of a name.
     Name(String),
-    /// An address of a container or a service, and its description. The site may have the same address, so its replies do not count.
+    /// An address of a container or a service, and its description. The site may have the same
+    /// address, so its replies do not count.
     #[display("{_1} ({_0})")]
     InStack(Ipv4Addr, String),
     /// An address of a host or of the site.
@@ -128,7 +131,8 @@ impl<'a> Model<'a> {
         checks
     }
 
-    /// A container with a default route reaches the site, except in the subnets of its own networks.
+    /// A container with a default route reaches the site, except in the subnets of its own
+    /// networks.
     fn egress(&self, client: &Member) -> Vec<Check> {
         let has_gateway = self.stack.has_gateway(&client.owner);
         let query = Probe::Query(SITE_NAME.to_owned());
@@ -174,7 +178,8 @@ impl<'a> Model<'a> {
         checks
     }
 
-    /// The numbers of removed ports, of the other protocol, and of ports in host mode that a host does not publish.
+    /// The numbers of removed ports, of the other protocol, and of ports in host mode that a host
+    /// does not publish.
     fn closed_ports(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for host in self.hosts.clone() {
@@ -199,7 +204,8 @@ impl<'a> Model<'a> {
         checks
     }
 
-    /// A subnet that the swarm chose takes no route of a host, in either direction and for none of its addresses.
+    /// A subnet that the swarm chose takes no route of a host, in either direction and for none of
+    /// its addresses.
     fn site_routes(&self) -> Vec<Check> {
         let mut addresses = vec![SITE_ADDRESS];
         for (network, address) in self.site_machines() {
@@ -221,7 +227,8 @@ impl<'a> Model<'a> {
         checks
     }
 
-    /// The clients of a host's published ports, each with the address that it uses and whether it has a route there.
+    /// The clients of a host's published ports, each with the address that it uses and whether it
+    /// has a route there.
     fn paths_to(&self, host: usize) -> Vec<(Client, Ipv4Addr, bool)> {
         let address = public_address(host);
         let mut paths = vec![
@@ -262,8 +269,9 @@ impl<'a> Model<'a> {
         })
     }
 
-    /// The records in the first of the client's networks that has the name. Internal networks come last, and otherwise the order is by
-    /// name (libnetwork's `Sandbox.ResolveName` and `Endpoint.Less`).
+    /// The records in the first of the client's networks that has the name. Internal networks come
+    /// last, and otherwise the order is by name (libnetwork's `Sandbox.ResolveName` and
+    /// `Endpoint.Less`).
     fn resolve(&self, client: &Member, name: &str) -> Vec<Record<'a>> {
         let mut networks: Vec<_> = self.stack.networks.iter().collect();
         networks.retain(|network| self.is_in(client, &network.name));
@@ -272,7 +280,8 @@ impl<'a> Model<'a> {
         records.find(|records| !records.is_empty()).unwrap_or_default()
     }
 
-    /// The records of a name in one network (libnetwork's `addEndpointNameResolution`). A service without tasks has none.
+    /// The records of a name in one network (libnetwork's `addEndpointNameResolution`). A service
+    /// without tasks has none.
     fn records(&self, network: &str, name: &str) -> Vec<Record<'a>> {
         let mut records = Vec::new();
         for member in &self.inventory.members {
@@ -309,7 +318,8 @@ impl<'a> Model<'a> {
             .chain(vips.map(|vip| (vip.network.as_str(), vip.address, Record::Vip(&vip.service))))
     }
 
-    /// For each network whose subnet the swarm chose, an address of the site in that subnet that no container has.
+    /// For each network whose subnet the swarm chose, an address of the site in that subnet that no
+    /// container has.
     fn site_machines(&self) -> impl Iterator<Item = (&'a str, Ipv4Addr)> {
         let subnets = &self.inventory.subnets;
         let networks = self.stack.networks.iter().filter(|network| network.subnet.is_none());

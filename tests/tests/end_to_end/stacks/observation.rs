@@ -16,12 +16,15 @@ use super::swarm::{SITE, Swarm};
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a probe that should get no reply waits for one.
 const SILENCE: Duration = Duration::from_millis(700);
-/// A client starts its next probe when the previous one has ended, or after this time. All at once would overflow queues.
+/// A client starts its next probe when the previous one has ended, or after this time. All at once
+/// would overflow queues.
 const PACE: Duration = Duration::from_millis(10);
-/// The fewest and the most requests per expected server. A fair choice misses a server with a probability below e^-25.
+/// The fewest and the most requests per expected server. A fair choice misses a server with a
+/// probability below e^-25.
 const REQUESTS_PER_SERVER: RangeInclusive<usize> = 2..=25;
 
-/// The results of a probe, named as in [`Check::expected`]. A failure is among them if the check expects a reply.
+/// The results of a probe, named as in [`Check::expected`]. A failure is among them if the check
+/// expects a reply.
 pub(super) type Outcome = BTreeSet<String>;
 
 pub(super) struct Observer<'a> {

@@ -125,14 +125,16 @@ impl Stack {
     }
 
     /// Whether Docker gives the containers of a service, or an attached container, a default route.
-    /// It does if one of their networks is not internal, and a service with an ingress port is also in the network `ingress`.
+    /// It does if one of their networks is not internal, and a service with an ingress port is also
+    /// in the network `ingress`.
     pub(super) fn has_gateway(&self, owner: &str) -> bool {
         let is_external = |attachment: &Attachment| !self.network(&attachment.network).is_internal;
         self.attachments_of(owner).iter().any(is_external)
             || self.service(owner).is_some_and(|service| service.publishes(PublishMode::Ingress))
     }
 
-    /// The ports in host mode that Docker publishes for each container of a service, or for an attached container.
+    /// The ports in host mode that Docker publishes for each container of a service, or for an
+    /// attached container.
     pub(super) fn host_ports_of(&self, owner: &str) -> Vec<Port> {
         if !self.has_gateway(owner) {
             return Vec::new();
@@ -140,7 +142,8 @@ impl Stack {
         let Some(service) = self.service(owner) else {
             return self.container(owner).ports.clone();
         };
-        // A task gets only the last port of each target (`containerConfig.portBindings`), and the `docker` command sorts ports by number.
+        // A task gets only the last port of each target (`containerConfig.portBindings`), and the
+        // `docker` command sorts ports by number.
         let is_replaced = |port: &Port| {
             service
                 .ports
@@ -171,7 +174,8 @@ impl Service {
 }
 
 impl Port {
-    /// Whether two ports differ at most in their published numbers. `--publish-rm` removes all such ports.
+    /// Whether two ports differ at most in their published numbers. `--publish-rm` removes all such
+    /// ports.
     pub(super) fn has_target_of(&self, other: &Self) -> bool {
         Self { published: other.published, ..*self } == *other
     }

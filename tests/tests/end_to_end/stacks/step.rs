@@ -126,7 +126,8 @@ impl Change {
     }
 }
 
-/// `docker stack deploy` makes a service's name in the file an alias in each of its networks. `--network-add` does not.
+/// `docker stack deploy` makes a service's name in the file an alias in each of its networks.
+/// `--network-add` does not.
 fn add_name_as_alias(service: &mut Service) {
     for attachment in &mut service.attachments {
         if !attachment.aliases.contains(&service.name) {
@@ -135,8 +136,10 @@ fn add_name_as_alias(service: &mut Service) {
     }
 }
 
-/// An engine adds the names of a VIP with a service's first task in a network, and removes them with its last. It counts tasks with other
-/// ingress ports separately (libnetwork's `addServiceBinding`). So where old and new tasks overlap, some updates lose names or keep old ones.
+/// An engine adds the names of a VIP with a service's first task in a network, and removes them
+/// with its last. It counts tasks with other ingress ports separately (libnetwork's
+/// `addServiceBinding`). So where old and new tasks overlap, some updates lose names or keep old
+/// ones.
 fn names_undefined_by_update(old: &Service, new: &Service) -> Vec<String> {
     if old.endpoint_mode == EndpointMode::Dnsrr && new.endpoint_mode == EndpointMode::Dnsrr {
         return Vec::new();

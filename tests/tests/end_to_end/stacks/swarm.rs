@@ -55,7 +55,8 @@ impl Swarm {
                 return Some(Ok(()));
             }
             let error = String::from_utf8_lossy(&output.stderr).into_owned();
-            // The engine lists a network that the first `stack rm` has removed until its local tasks have stopped.
+            // The engine lists a network that the first `stack rm` has removed until its local
+            // tasks have stopped.
             let is_removed = is_repeat
                 && error.contains("Failed to remove network")
                 && error.contains("not found");
@@ -119,7 +120,8 @@ fn install(machine: &Machine, server: &Path, driver: Driver) {
     if driver == Driver::Heddle {
         machine.run("heddle setup");
         machine.start_heddle();
-        // The CPU weight of the packaged unit. heddle has two seconds to drain a task before the swarm stops it.
+        // The CPU weight of the packaged unit. heddle has two seconds to drain a task before the
+        // swarm stops it.
         machine.run(
             "group=/proc/$(cat /run/heddle.pid)/autogroup; [ ! -e $group ] || echo -10 > $group",
         );

@@ -64,7 +64,8 @@ fn network_line(network: &Network, driver: Driver) -> String {
     if network.is_attachable {
         keys.push("attachable: true".to_owned());
     }
-    // Encryption changes nothing that a client observes, and the overlay needs a kernel with ESP for it.
+    // Encryption changes nothing that a client observes, and the overlay needs a kernel with ESP
+    // for it.
     if network.is_encrypted && driver == Driver::Heddle {
         keys.push("driver_opts: { encrypted: 'yes' }".to_owned());
     }

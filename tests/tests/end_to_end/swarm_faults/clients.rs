@@ -47,7 +47,8 @@ impl Clients {
         });
     }
 
-    /// The failed requests to `hosts` that started after `since`, each with its delay from `since` and its error.
+    /// The failed requests to `hosts` that started after `since`, each with its delay from `since`
+    /// and its error.
     pub(super) fn failures(&self, hosts: &[usize], since: Instant) -> Vec<(Duration, String)> {
         let mut failures = Vec::new();
         for host in hosts {

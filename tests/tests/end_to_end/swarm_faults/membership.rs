@@ -71,11 +71,13 @@ fn swarm_force_new_cluster_triggers_cluster_recovery_but_a_partition_does_not() 
     let mut scenario = Scenario::start();
     let count_recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
 
-    // Blocks only the port of heddle's cluster, so that the cluster loses its quorum while the swarm keeps its own.
+    // Blocks only the port of heddle's cluster, so that the cluster loses its quorum while the
+    // swarm keeps its own.
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
     hosts.iter().for_each(|host| _ = host.run(&block_command(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
-    // This command fails after 20 s. That wait is several times as long as an unwanted automatic recovery would take to start.
+    // This command fails after 20 s. That wait is several times as long as an unwanted automatic
+    // recovery would take to start.
     hosts[0].run("! heddle cluster rotate-keys && docker node ls");
     for host in hosts {
         assert_eq!(host.run(count_recoveries), "0");
@@ -90,12 +92,14 @@ fn swarm_force_new_cluster_triggers_cluster_recovery_but_a_partition_does_not() 
     let started = Instant::now();
     surviving_manager.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", started.elapsed());
-    // After `--force-new-cluster`, Docker Engine 28 sometimes refuses all swarm networks until it is restarted.
+    // After `--force-new-cluster`, Docker Engine 28 sometimes refuses all swarm networks until it
+    // is restarted.
     surviving_manager.kill_and_wait("dockerd", "TERM");
     surviving_manager.start_docker();
     scenario.wait_for_service(&[0]);
 
-    // Isolates the new swarm. The old managers keep running the old swarm, which lacks the newly published port.
+    // Isolates the new swarm. The old managers keep running the old swarm, which lacks the newly
+    // published port.
     surviving_manager.run(&block_command(2377));
     surviving_manager
         .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
@@ -164,7 +168,8 @@ fn addresses_that_the_swarm_reuses_work_at_once() {
     swarm.host(0).run("docker network create --driver heddle:swarm --subnet 10.67.0.0/28 mynet");
     let scenario = Scenario { clients: Clients::start(swarm.router.netns()), swarm };
     let manager = scenario.swarm.host(0);
-    // Each round uses four of the subnet's 13 addresses, so former task addresses are reused as virtual IPs and vice versa.
+    // Each round uses four of the subnet's 13 addresses, so former task addresses are reused as
+    // virtual IPs and vice versa.
     for _ in 0..5 {
         manager.run(CREATE_SERVICE);
         scenario.wait_for_service(&HOSTS);

@@ -1,6 +1,6 @@
 //! A swarm of three real engines under faults and maintenance, with a client on every node. No test
-//! repairs anything with a `heddle` command. `HEDDLE_SEED` selects the order of the faults and their
-//! hosts.
+//! repairs anything with a `heddle` command. `HEDDLE_SEED` selects the order of the faults and
+//! their hosts.
 
 mod clients;
 mod membership;
@@ -12,8 +12,8 @@ use tests::prelude::*;
 use clients::Clients;
 use swarm::{HOSTS, Swarm, address, host_name};
 
-/// The command that creates the test service. A task is healthy once it listens, finishes its requests when stopped, and has its ID as host
-/// name.
+/// The command that creates the test service. A task is healthy once it listens, finishes its
+/// requests when stopped, and has its ID as host name.
 const CREATE_SERVICE: &str = "docker service create --detach --no-resolve-image --name frontend \
     --network mynet --replicas 3 --publish 8080:80 --hostname '{{.Task.ID}}' --restart-delay 1s \
     --update-parallelism 0 --update-order start-first --update-failure-action continue \
@@ -127,7 +127,8 @@ impl Scenario {
         println!("figure: {fault:?} and its repair take {:.0?}", started.elapsed());
     }
 
-    /// A host fails during an update. The others must recover, and fail no request in the next update.
+    /// A host fails during an update. The others must recover, and fail no request in the next
+    /// update.
     fn fail_host(&mut self, fault: Fault, host: usize) {
         let started = Instant::now();
         self.start_update(other_hosts(host)[0]);
@@ -184,8 +185,8 @@ impl Scenario {
         self.swarm.host(manager).retry(update);
     }
 
-    /// Waits until the service's tasks all run on these hosts, and each of the hosts serves them all. An
-    /// update that a fault interrupts can leave the swarm with more than three tasks.
+    /// Waits until the service's tasks all run on these hosts, and each of the hosts serves them
+    /// all. An update that a fault interrupts can leave the swarm with more than three tasks.
     fn wait_for_service(&self, hosts: &[usize]) {
         let list_tasks = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.Node}} {{.CurrentState}}' frontend";

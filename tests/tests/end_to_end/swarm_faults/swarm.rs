@@ -33,7 +33,8 @@ impl Swarm {
         swarm
     }
 
-    /// Like [`Swarm::install`], and then joins the other hosts to the swarm of the first, with this role.
+    /// Like [`Swarm::install`], and then joins the other hosts to the swarm of the first, with this
+    /// role.
     pub(super) fn start(role: &str) -> Self {
         let swarm = Self::install();
         swarm.host(0).run("docker swarm init --dispatcher-heartbeat 2s");
@@ -84,7 +85,8 @@ impl Swarm {
         install_on(self.host(host));
     }
 
-    /// Connects the hosts to a second LAN by `eth1`, with an MTU of 1,400 and the addresses fd00:67::1 and up.
+    /// Connects the hosts to a second LAN by `eth1`, with an MTU of 1,400 and the addresses
+    /// fd00:67::1 and up.
     pub(super) fn add_private_lan(&self) {
         self.run_ip("link add private up type bridge");
         for host in HOSTS {

@@ -1,9 +1,11 @@
-//! A service under the operator's commands: updates that change its networks, signals, and copies of its tasks.
+//! A service under the operator's commands: updates that change its networks, signals, and copies
+//! of its tasks.
 
 use super::*;
 use crate::swarm_setup::request_page;
 
-/// Its tasks keep serving after their stop signal, until the test removes them. `inner` is internal, so it has no default route.
+/// Its tasks keep serving after their stop signal, until the test removes them. `inner` is
+/// internal, so it has no default route.
 const CREATE_LINGERING_SERVICE: &str = "docker service create --detach --no-resolve-image \
     --name frontend --network inner --replicas 2 --publish 8080:80 --publish 7070:7 --publish 7071:7 \
     --hostname '{{.Task.ID}}' --update-delay 1h --update-order start-first \

@@ -1,4 +1,5 @@
-//! The test matrix, which assigns the cases to kernels and emulated hardware. `tests/vm/run` runs these tests.
+//! The test matrix, which assigns the cases to kernels and emulated hardware. `tests/vm/run` runs
+//! these tests.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Updates published ports and network settings in the allocator when the [catalog](crate::ipam::catalog) of cluster services changes.
+//! Updates published ports and network settings in the allocator when the
+//! [catalog](crate::ipam::catalog) of cluster services changes.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use super::{AllocError, Allocations, PortOwner, RESERVED_OWNER, port_key};
 use crate::ipam::catalog::ServiceDefinition;
 
 impl Allocations {
-    /// Releases the published ports of the `old` service, and reserves those of the `new` one cluster-wide. An error changes nothing.
+    /// Releases the published ports of the `old` service, and reserves those of the `new` one
+    /// cluster-wide. An error changes nothing.
     pub(crate) fn move_service_ports(
         &mut self,
         old: Option<&ServiceDefinition>,

@@ -12,18 +12,21 @@ use crate::ipam::catalog::CatalogChange;
 pub(super) const MAX_NETWORKS: usize = 4096;
 pub(super) const MAX_SUBNETS: usize = 16;
 pub(super) const MAX_RESERVED_IPS: usize = 256;
-/// The maximum size of one network's settings, and of all networks' settings together. JSON escaping can double these sizes.
+/// The maximum size of one network's settings, and of all networks' settings together. JSON
+/// escaping can double these sizes.
 pub(super) const MAX_SETTINGS_BYTES: usize = 16 << 10;
 pub(super) const MAX_TOTAL_SETTINGS_BYTES: usize = 8 << 20;
 /// Maximum blocks and single addresses in all networks, including those in quarantine.
 pub(super) const MAX_BLOCKS: usize = 1 << 19;
 /// Maximum published ports over all protocols.
 pub(super) const MAX_PUBLISHED_PORTS: usize = 1 << 16;
-/// Maximum networks per host. It exceeds [`MAX_NETWORKS`], because a host's configuration file may define further networks.
+/// Maximum networks per host. It exceeds [`MAX_NETWORKS`], because a host's configuration file may
+/// define further networks.
 const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
 
 impl AllocRequest {
-    /// Whether the request has valid names and is small enough for a Raft log entry. The allocator may still refuse it.
+    /// Whether the request has valid names and is small enough for a Raft log entry. The allocator
+    /// may still refuse it.
     pub fn is_bounded(&self) -> bool {
         let reserved_count = |subnet: &SubnetRequest| match subnet {
             SubnetRequest::Given { kept, .. } => kept.len(),
@@ -59,7 +62,8 @@ impl AllocRequest {
 }
 
 impl Allocations {
-    /// Whether applying `op` keeps the numbers of networks, address blocks and ports within the cluster's limits.
+    /// Whether applying `op` keeps the numbers of networks, address blocks and ports within the
+    /// cluster's limits.
     pub(super) fn is_within_limits(&mut self, op: &AllocRequest, now: Duration) -> bool {
         match op {
             AllocRequest::CreateNetwork { settings, .. } => {
@@ -132,7 +136,8 @@ mod tests {
         assert_eq!(port_count, MAX_PUBLISHED_PORTS);
         let networks: Vec<_> = allocations.networks().collect();
         let json = serde_json::to_vec(&(networks, allocations.publishing()));
-        // The last third of the response size is left for additional subnets and for the member list.
+        // The last third of the response size is left for additional subnets and for the member
+        // list.
         assert!(json.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
     }
 

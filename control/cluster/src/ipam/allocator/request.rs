@@ -29,8 +29,8 @@ pub enum SubnetRequest {
         prefix: IpNet,
         /// The range for automatic assignment; by default the whole subnet.
         range: Option<IpNet>,
-        /// The gateway and the reserved addresses, which endpoints never get. If empty, the first host
-        /// address is reserved.
+        /// The gateway and the reserved addresses, which endpoints never get. If empty, the first
+        /// host address is reserved.
         kept: Vec<IpAddr>,
     },
 }
@@ -40,7 +40,8 @@ pub enum SubnetRequest {
 pub enum AllocRequest {
     /// Lists the host's grants, so that after a restart it can release those that it does not use.
     Review,
-    /// Reports the overlay networks that the host is in, which makes it a peer of their other hosts.
+    /// Reports the overlay networks that the host is in, which makes it a peer of their other
+    /// hosts.
     Attend {
         /// The networks' VNIs.
         networks: BTreeSet<u32>,

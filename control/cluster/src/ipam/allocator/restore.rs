@@ -1,4 +1,5 @@
-//! Overrides the managers' allocations with those that hosts report, when a cluster recovers from a lost quorum.
+//! Overrides the managers' allocations with those that hosts report, when a cluster recovers from a
+//! lost quorum.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::HostId;
 use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 
 impl Allocations {
-    /// Replaces all networks with `definitions`. A network whose name, VNI and subnets are unchanged keeps its address blocks.
+    /// Replaces all networks with `definitions`. A network whose name, VNI and subnets are
+    /// unchanged keeps its address blocks.
     pub(crate) fn restore_networks(&mut self, definitions: &[NetworkDefinition], now: Duration) {
         let mut old_networks = std::mem::take(&mut self.networks);
         for (name, network) in &old_networks {
@@ -29,7 +31,8 @@ impl Allocations {
         }
     }
 
-    /// Replaces the address blocks and ports of `host` with `grants`, and takes them from any other host that holds them.
+    /// Replaces the address blocks and ports of `host` with `grants`, and takes them from any other
+    /// host that holds them.
     pub(crate) fn restore_grants(&mut self, host: HostId, grants: &HeldGrants, now: Duration) {
         self.forget(host, now);
         for AddressBlock { network, first, last } in &grants.slices {
@@ -47,7 +50,8 @@ impl Allocations {
     }
 }
 
-/// Builds a subnet with the allocation range, gateway and reserved addresses from its network's JSON `settings`.
+/// Builds a subnet with the allocation range, gateway and reserved addresses from its network's
+/// JSON `settings`.
 fn subnet_from_settings(prefix: IpNet, settings: &str) -> Subnet {
     let spec = serde_json::from_str(settings).ok();
     let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());

@@ -1,8 +1,9 @@
 //! Takes the hosts' spare addresses back when a network runs out.
 //!
-//! Only a host knows which of its addresses are unused. A host that gets none announces a [`Shortage`]. Every host then splits its blocks
-//! into single addresses, and returns the unused ones. These are two steps, so that whichever request or reply is lost, a host holds
-//! every address that it may assign.
+//! Only a host knows which of its addresses are unused. A host that gets none announces a
+//! [`Shortage`]. Every host then splits its blocks into single addresses, and returns the unused
+//! ones. These are two steps, so that whichever request or reply is lost, a host holds every
+//! address that it may assign.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,7 +41,8 @@ impl Shortage {
 }
 
 impl Allocations {
-    /// Fails with [`AllocError::NotHeld`] unless some host has a block that may contain spare addresses.
+    /// Fails with [`AllocError::NotHeld`] unless some host has a block that may contain spare
+    /// addresses.
     pub(crate) fn check_has_spares(&mut self, shortage: &Shortage) -> AllocResult<()> {
         let mut blocks = self.short_subnets(shortage)?.flat_map(|subnet| subnet.blocks.held());
         if blocks.any(|((first, last), _)| first != last) {
@@ -68,7 +70,8 @@ impl Allocations {
         Ok(())
     }
 
-    /// Frees single addresses without a quarantine: the host has applied its own. Those that it does not hold as such are skipped.
+    /// Frees single addresses without a quarantine: the host has applied its own. Those that it
+    /// does not hold as such are skipped.
     pub(crate) fn return_spares(
         &mut self,
         network: &str,

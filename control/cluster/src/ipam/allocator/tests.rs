@@ -45,7 +45,8 @@ fn networks_get_distinct_subnets_and_vnis() {
     assert_eq!(network(&mut ipam, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
     let subnets = vec![subnet("10.0.2.0/23"), subnet("fd00:9::/64")];
     assert_eq!(network(&mut ipam, "db", subnets).0, 4097);
-    // The allocator skips 10.0.1.0/24, which contains an underlay address, and 10.0.2.0/23, which belongs to `db`.
+    // The allocator skips 10.0.1.0/24, which contains an underlay address, and 10.0.2.0/23, which
+    // belongs to `db`.
     assert_eq!(network(&mut ipam, "cache", Vec::new()).1, ["10.0.4.0/24"]);
     let error = apply(&mut ipam, 2, create("web", Vec::new(), None)).unwrap_err();
     assert_eq!(error, AllocError::Exists("web".to_owned()));
@@ -101,7 +102,8 @@ fn address_blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     assert_eq!(apply(&mut ipam, 3, release), Ok(Grant::Done));
     let quarantine = ipam.settings().rest;
     assert!(lease(&mut ipam, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
-    // The new block has a single address, because the block size shrinks when few addresses are free.
+    // The new block has a single address, because the block size shrinks when few addresses are
+    // free.
     let reused = lease(&mut ipam, 4, NOW + quarantine).unwrap();
     assert_eq!(block_range(reused), (released.0, released.0));
     let remove_web = || AllocRequest::RemoveNetwork { name: "web".to_owned() };

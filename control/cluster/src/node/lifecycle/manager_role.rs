@@ -25,7 +25,8 @@ use crate::state::State;
 use crate::state::members::addresses;
 use crate::{HostId, Role};
 
-/// How often a manager announces a cluster recovery to the members that have not adopted the new epoch.
+/// How often a manager announces a cluster recovery to the members that have not adopted the new
+/// epoch.
 const EPOCH_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
 
 impl LocalNode {
@@ -53,7 +54,8 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Adopts the new epoch after another host has recovered the cluster. If this host was a manager in the old epoch, it becomes a worker.
+    /// Adopts the new epoch after another host has recovered the cluster. If this host was a
+    /// manager in the old epoch, it becomes a worker.
     pub(super) async fn reconcile_epoch(&mut self) {
         let epoch = self.member_rpc.trust.epoch();
         let host = self.host_id();
@@ -67,7 +69,8 @@ impl LocalNode {
             self.credentials.lost_revision = None;
             self.credentials.epoch = epoch;
             self.needs_saving = true;
-            // A cached view from before the recovery may still list this host as a manager, so it is corrected here.
+            // A cached view from before the recovery may still list this host as a manager, so it
+            // is corrected here.
             if self.credentials.view.revision < epoch.first_log_index() {
                 let view = &mut self.credentials.view;
                 view.members.entry(host).and_modify(|member| member.role = Role::Worker);
@@ -121,7 +124,8 @@ impl LocalNode {
             RpcLink { target: to, addresses: Rc::clone(&addresses), client }
         };
         let manager = Manager::start(host, log, new_link.clone(), SNAPSHOT_INTERVAL).await?;
-        // A recovery writes the Raft log before the credentials, so after a crash the log may have the newer epoch.
+        // A recovery writes the Raft log before the credentials, so after a crash the log may have
+        // the newer epoch.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
         self.member_rpc.trust.raise_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
@@ -166,8 +170,8 @@ impl LocalNode {
         Ok(log)
     }
 
-    /// Records in the credentials that the Raft log was rolled back, so that Raft stays stopped after a restart. Returns the error to
-    /// report.
+    /// Records in the credentials that the Raft log was rolled back, so that Raft stays stopped
+    /// after a restart. Returns the error to report.
     fn record_rollback(&mut self, revision: u64) -> Error {
         self.needs_saving |= self.credentials.lost_revision.replace(revision) != Some(revision);
         RpcError::Refused(rollback::ROLLBACK_MESSAGE.to_owned()).into()
@@ -184,14 +188,16 @@ impl LocalNode {
         if let Some(manager) = self.handler.manager.take() {
             // An error means that Raft has ended already.
             let _ = manager.raft.shutdown().await;
-            // Pending long polls still refer to the Raft log, and keep its file locked until they are closed.
+            // Pending long polls still refer to the Raft log, and keep its file locked until they
+            // are closed.
             self.handler.disconnect_all.notify_waiters();
         }
     }
 }
 
-/// Announces a cluster recovery to each member, until that member has a view of the new epoch. Otherwise a member could keep following an
-/// old manager, remain one itself, or never learn this host's address.
+/// Announces a cluster recovery to each member, until that member has a view of the new epoch.
+/// Otherwise a member could keep following an old manager, remain one itself, or never learn this
+/// host's address.
 async fn announce_epoch(manager: Manager, member_rpc: MemberRpc, id: HostId) {
     let mut hosts_in_new_epoch = BTreeSet::from([id]);
     loop {

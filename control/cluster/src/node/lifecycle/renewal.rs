@@ -1,4 +1,5 @@
-//! Renews this host's certificate before it expires, and when the host's role, the recovery epoch or the CA changes.
+//! Renews this host's certificate before it expires, and when the host's role, the recovery epoch
+//! or the CA changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const WRONG_CLOCK_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl LocalNode {
-    /// Renews this host's certificate if that is due. A manager issues its own, unless the CA has changed. In all other cases the leader is
-    /// asked, and the certificate arrives as an event.
+    /// Renews this host's certificate if that is due. A manager issues its own, unless the CA has
+    /// changed. In all other cases the leader is asked, and the certificate arrives as an event.
     pub(super) fn renew_if_due(&mut self) -> Result<(), Error> {
         let old_admission = &self.credentials.admission;
         let local_manager = self.handler.manager();
@@ -46,7 +47,8 @@ impl LocalNode {
         let identity_cert = self_signed_certificate(&self.resources.identity);
         let self_issued = local_manager
             .and_then(|manager| manager.issue_admission(identity_cert, old_admission.host).ok());
-        // A manager whose Raft state lags may issue itself a certificate with an outdated role or CA. Such a certificate is discarded.
+        // A manager whose Raft state lags may issue itself a certificate with an outdated role or
+        // CA. Such a certificate is discarded.
         let new_admission = self_issued
             .filter(|new| new.role == Role::Manager && new.authority == old_admission.authority);
         if let Some(admission) = new_admission.filter(|_| is_outdated || self.is_renewal_due()) {
@@ -91,7 +93,8 @@ impl LocalNode {
             return Ok(());
         }
         tracing::info!(authority = %self.member_rpc.trust.ca_fingerprint(), "switched to the new cluster CA");
-        // Closes inbound connections, because the old CA may have authenticated them. Clients learn of the new CA when they reconnect.
+        // Closes inbound connections, because the old CA may have authenticated them. Clients learn
+        // of the new CA when they reconnect.
         self.handler.disconnect_all.notify_waiters();
         self.restart_view_polling();
         self.sync_tasks.clear();
@@ -111,7 +114,8 @@ pub(crate) fn self_signed_certificate(identity: &Identity) -> &CertificateDer<'s
     &identity.certified.cert[0]
 }
 
-/// This host's TLS certificate chain: its cluster certificate, the CA's certificate and its self-signed identity certificate.
+/// This host's TLS certificate chain: its cluster certificate, the CA's certificate and its
+/// self-signed identity certificate.
 pub(crate) fn certified_key(
     admission: &Admission,
     identity: &Identity,
@@ -123,7 +127,8 @@ pub(crate) fn certified_key(
     Ok(certified)
 }
 
-/// Creates the signer of this host's records. Its chain has the cluster and identity certificates; earlier releases read only the first.
+/// Creates the signer of this host's records. Its chain has the cluster and identity certificates;
+/// earlier releases read only the first.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &to_pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)

@@ -1,5 +1,5 @@
-//! Health, backup, CA rotation and recovery commands. They are not in [`AdminCommand`](super::AdminCommand), because adding variants would
-//! break the released API.
+//! Health, backup, CA rotation and recovery commands. They are not in
+//! [`AdminCommand`](super::AdminCommand), because adding variants would break the released API.
 
 use config::Seed;
 use tokio::sync::oneshot;
@@ -15,7 +15,8 @@ use crate::node::recovery::StagedRecovery;
 type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
 impl Thread {
-    /// Collects membership diagnostics for `heddle doctor`. Querying the other members takes up to three seconds.
+    /// Collects membership diagnostics for `heddle doctor`. Querying the other members takes up to
+    /// three seconds.
     pub fn health(&self) -> oneshot::Receiver<Health> {
         self.queue_job(async |event_loop, reply_to| match &event_loop.local_node {
             Some(member) => {
@@ -43,8 +44,9 @@ impl Thread {
         })
     }
 
-    /// Recovers a cluster that has lost its quorum, with this host as its only manager. The state comes from `backup`, or else from this
-    /// host's Raft log. `info` and `seeds` are as for [`Self::introduce`].
+    /// Recovers a cluster that has lost its quorum, with this host as its only manager. The state
+    /// comes from `backup`, or else from this host's Raft log. `info` and `seeds` are as for
+    /// [`Self::introduce`].
     pub fn recover(
         &self,
         info: NodeInfo,
@@ -73,7 +75,8 @@ impl EventLoop {
         let local_node = self.local_node.as_ref();
         let recovery =
             StagedRecovery::prepare(state, info.clone(), local_node, &self.resources).await?;
-        // Unreachable members are reported dead here, because the new failure detector would keep hosts that it never heard from suspect.
+        // Unreachable members are reported dead here, because the new failure detector would keep
+        // hosts that it never heard from suspect.
         for host in recovery.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }

@@ -53,7 +53,8 @@ impl Host {
         Self::start_in(self.number, self.stop())
     }
 
-    /// This host's name and loopback address. The number `cluster` keeps the addresses of concurrent tests apart.
+    /// This host's name and loopback address. The number `cluster` keeps the addresses of
+    /// concurrent tests apart.
     fn node_info(&self, cluster: u8) -> NodeInfo {
         let address = IpAddr::from([127, 79, cluster, self.number]);
         let name = format!("host-{}", self.number);
@@ -131,7 +132,8 @@ impl Host {
     }
 }
 
-/// Forms a test cluster of one manager and `N - 1` workers. The number `cluster` selects their loopback addresses.
+/// Forms a test cluster of one manager and `N - 1` workers. The number `cluster` selects their
+/// loopback addresses.
 fn form_cluster<const N: usize>(cluster: u8) -> [Host; N] {
     let hosts: [Host; N] =
         std::array::from_fn(|index| Host::start(u8::try_from(index + 1).unwrap()));
@@ -401,7 +403,8 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     }
     second.wait_for_records(3, &endpoints_in(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
-    // Unauthenticated datagrams are rejected. The counter also includes datagrams that arrived before this host had the gossip keys.
+    // Unauthenticated datagrams are rejected. The counter also includes datagrams that arrived
+    // before this host had the gossip keys.
     let rejected_before = third.rejected;
     let non_member_socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in [0, 1, 17, 67, 1_400] {

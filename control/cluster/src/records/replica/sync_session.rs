@@ -24,11 +24,13 @@ use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, RpcClient};
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 /// The shortest delay between a response and the next request.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest delay before the next request. It is capped, because the measured processing time includes any stall of this process.
+/// The longest delay before the next request. It is capped, because the measured processing time
+/// includes any stall of this process.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) trait SyncTransport {
-    /// Sends a long-poll sync request to the peer. Returns `None` if the request fails, and `Some(None)` if the poll times out.
+    /// Sends a long-poll sync request to the peer. Returns `None` if the request fails, and
+    /// `Some(None)` if the poll times out.
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>>;
 }
 
@@ -40,15 +42,18 @@ impl SyncTransport for RpcClient {
 
 #[derive(Debug, Default)]
 pub(super) struct SyncSession {
-    /// The version of the peer's store up to which this host is fully synced; `None` after an interruption or a partial response.
+    /// The version of the peer's store up to which this host is fully synced; `None` after an
+    /// interruption or a partial response.
     pub(super) synced_version: Option<SetVersion>,
-    /// The record sets whose update was rejected, each with the rejected version if the update was a complete set.
+    /// The record sets whose update was rejected, each with the rejected version if the update was
+    /// a complete set.
     pub(super) rejected_sets: BTreeMap<RecordSetId, Option<SetVersion>>,
     processing_time: Duration,
 }
 
 impl SyncSession {
-    /// Builds the next sync request. After a rejected delta it asks for the whole set, and after a rejected whole set for a newer version.
+    /// Builds the next sync request. After a rejected delta it asks for the whole set, and after a
+    /// rejected whole set for a newer version.
     pub(super) fn sync_request(
         &self,
         replica: &ReplicaStore,
@@ -101,7 +106,8 @@ impl SyncSession {
                     tracing::debug!(?source, %error, "record set update rejected");
                     self.synced_version = None;
                     self.rejected_sets.insert(source, is_whole.then_some(version));
-                    // Only `TooLarge` is reported for the originating host, because after any other error the set's origin is unverified.
+                    // Only `TooLarge` is reported for the originating host, because after any other
+                    // error the set's origin is unverified.
                     if matches!(error, SetError::TooLarge) {
                         on_change(source.host);
                     }
@@ -113,8 +119,8 @@ impl SyncSession {
     }
 }
 
-/// Long-polls a host for the subscribed records, and passes changes to `on_records`. The next request
-/// waits until they are applied, so that a peer cannot make memory grow.
+/// Long-polls a host for the subscribed records, and passes changes to `on_records`. The next
+/// request waits until they are applied, so that a peer cannot make memory grow.
 pub(crate) async fn sync_from(
     host: HostId,
     mut transport: impl SyncTransport,
@@ -126,7 +132,8 @@ pub(crate) async fn sync_from(
     let mut last_comparison = Instant::now();
     let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
-        // A rejected record set is retried only at the next full version comparison, so that comparison is brought forward.
+        // A rejected record set is retried only at the next full version comparison, so that
+        // comparison is brought forward.
         if !session.rejected_sets.is_empty() {
             interval = ANTI_ENTROPY_INTERVAL;
         }
@@ -167,15 +174,16 @@ pub(crate) async fn sync_from(
         };
         session.apply(replica, response, on_change).await;
         for applied in pending_acks {
-            // Nothing is sent on this channel: the consumer drops the sender once it has applied the records.
+            // Nothing is sent on this channel: the consumer drops the sender once it has applied
+            // the records.
             let _ = applied.await;
         }
         sleep(poll_delay(session.processing_time)).await;
     }
 }
 
-/// A random interval until the next full version comparison with a peer. It grows with the number of `peers`, so that a host makes about
-/// one comparison every three seconds over all its peers.
+/// A random interval until the next full version comparison with a peer. It grows with the number
+/// of `peers`, so that a host makes about one comparison every three seconds over all its peers.
 fn anti_entropy_interval(peers: usize) -> Duration {
     let peer_scale = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
     let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * peer_scale);

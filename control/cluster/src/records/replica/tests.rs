@@ -92,7 +92,8 @@ fn publish(store: &ReplicaStore, records: impl IntoIterator<Item = EndpointRecor
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The records must converge both directly and through a relay, even if sync sessions are interrupted.
+    /// The records must converge both directly and through a relay, even if sync sessions are
+    /// interrupted.
     #[test]
     fn incremental_sync_converges_on_the_published_records(
         steps in prop::collection::vec(((0..3_u32, 0..9_u8), any::<Option<u8>>(), 0..6_u8), 1..60),
@@ -220,7 +221,8 @@ async fn corrupted_record_set_is_rejected_and_fetched_again() {
     assert_eq!(origin_endpoints(&last).len(), 2);
 }
 
-/// A record set that arrives before the managers list its host in the network is held back until they do.
+/// A record set that arrives before the managers list its host in the network is held back until
+/// they do.
 #[tokio::test(start_paused = true)]
 async fn records_are_valid_only_while_their_host_is_in_the_network() {
     let [first, peer] = [ORIGIN, RECEIVER].map(new_store);
@@ -359,7 +361,8 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
     assert_eq!(record_count, Ok(2));
 }
 
-/// The limit applies to a host's total over all networks. Commas inflate the names cheaply: each is counted as one JSON value.
+/// The limit applies to a host's total over all networks. Commas inflate the names cheaply: each is
+/// counted as one JSON value.
 #[tokio::test(start_paused = true)]
 async fn record_sets_beyond_the_per_host_size_limit_are_rejected() {
     let [first, receiver] = [ORIGIN, RECEIVER].map(new_store);
@@ -371,7 +374,8 @@ async fn record_sets_beyond_the_per_host_size_limit_are_rejected() {
         (&[(0, "c"), (VNI, "b")], (2, false)),
     ] {
         publish(&first, names.iter().map(|(vni, name)| record(*vni, long_name(name), 1)));
-        // The sync runs twice, because a set that exceeded the limit is only retried at the next full comparison.
+        // The sync runs twice, because a set that exceeded the limit is only retried at the next
+        // full comparison.
         for _ in 0..2 {
             Link::new(&receiver, &first, Own).sync().await;
         }

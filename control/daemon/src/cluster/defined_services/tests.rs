@@ -1,4 +1,5 @@
-//! Tests of cluster-owned services. Cluster views and records are injected directly into one daemon.
+//! Tests of cluster-owned services. Cluster views and records are injected directly into one
+//! daemon.
 
 use std::time::{Duration, Instant};
 
@@ -38,10 +39,12 @@ fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
     service
 }
 
-/// A pseudo-state for a swarm task whose endpoint still exists but whose host no longer announces it.
+/// A pseudo-state for a swarm task whose endpoint still exists but whose host no longer announces
+/// it.
 const TASK_EXITED: &str = "exited";
 
-/// Injects swarm task announcements from the second host: the last address octet, service ID and state of each task.
+/// Injects swarm task announcements from the second host: the last address octet, service ID and
+/// state of each task.
 fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     let records = tasks.iter().flat_map(|(last_octet, service, state)| {
         let (vni, name, address) =

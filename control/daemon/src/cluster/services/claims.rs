@@ -17,8 +17,8 @@ pub(super) struct ClaimedResources {
 }
 
 impl ClaimedResources {
-    /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service already holds them, or an error that
-    /// describes the conflict.
+    /// Reserves a service's name, VIPs and ports. Returns `Ok(false)` if an identical service
+    /// already holds them, or an error that describes the conflict.
     pub(super) fn claim(&mut self, service: config::Service) -> Result<bool, String> {
         if let Some(other) = self.by_name.get(&service.name) {
             let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
@@ -34,7 +34,8 @@ impl ClaimedResources {
         if let Some((vip, owner)) = conflict {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
-        // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
+        // Check the service's own ports against each other too: the index of claimed ports must
+        // have no overlaps.
         let mut own_ports = PortClaims::default();
         for &listener in &service.ports {
             let conflict = self.ports.conflict_for(&service, listener);

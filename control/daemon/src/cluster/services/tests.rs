@@ -1,4 +1,5 @@
-//! Tests of services that span hosts. The test copies records between the daemons in place of the cluster transport.
+//! Tests of services that span hosts. The test copies records between the daemons in place of the
+//! cluster transport.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -36,7 +37,8 @@ fn start_host(number: u8) -> TestDaemon {
 fn start_member(number: u8, file: &str) -> TestDaemon {
     let mut node = TestDaemon::new(file);
     let mut view = node.view(&[number, 1, 2, 3, 4]);
-    // Host 1 gets a different underlay address, because every test daemon uses its default one, and a peer must not have the local address.
+    // Host 1 gets a different underlay address, because every test daemon uses its default one, and
+    // a peer must not have the local address.
     view.members.get_mut(&HostId(1)).unwrap().underlay = vec![[192, 0, 2, 11].into()];
     node.set_view(view);
     node
@@ -47,7 +49,8 @@ fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
     node.set_records(number, published_records(origin).iter().cloned());
 }
 
-/// Returns the records that a host publishes, after asserting that they equal a fresh computation from its model.
+/// Returns the records that a host publishes, after asserting that they equal a fresh computation
+/// from its model.
 fn published_records(node: &TestDaemon) -> &Records {
     let mut from_scratch = PublishedRecords::default();
     from_scratch.update(node.model(), &Default::default(), Default::default());
@@ -57,7 +60,8 @@ fn published_records(node: &TestDaemon) -> &Records {
     &snapshot.records
 }
 
-/// A cluster event with a host's records. They share memory with `records`, as replicated records do in production.
+/// A cluster event with a host's records. They share memory with `records`, as replicated records
+/// do in production.
 fn records_event(host: u64, records: &Records) -> ClusterEvent {
     let update = records::RemoteRecords { records: records.clone(), ..Default::default() };
     ClusterEvent::Said(HostId(host), update)
@@ -357,7 +361,8 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     assert_eq!(reason_for("b"), used_by_db("published port tcp 8081"));
     assert!(reason_for("c").contains("port `web-1`"), "{}", reason_for("c"));
 
-    // A service in the configuration file overrides the remote one, which is applied again once the file drops it.
+    // A service in the configuration file overrides the remote one, which is applied again once the
+    // file drops it.
     let base_toml = host_config(1);
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
     node.configure(&format!("{base_toml}{file_service}"));
@@ -490,7 +495,8 @@ fn host_with_large_subnet() -> TestDaemon {
     start_member(1, &host_config(1).replace("/24", "/16"))
 }
 
-/// The forwarding tables as text rows, without multicast snooping state, which does not come from the model.
+/// The forwarding tables as text rows, without multicast snooping state, which does not come from
+/// the model.
 fn table_rows(tables: &Tables) -> Vec<String> {
     let text = format_tables(tables);
     text.lines().filter(|line| !line.contains("Snooping")).map(str::to_owned).collect()
@@ -545,7 +551,8 @@ fn apply_event(node: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The model, the forwarding tables and the published records must be the same after both kinds of update.
+    /// The model, the forwarding tables and the published records must be the same after both kinds
+    /// of update.
     #[test]
     fn incremental_updates_equal_a_full_resynchronisation(
         batches in prop::collection::vec(prop::collection::vec(any_event(), 1..4), 1..20),
@@ -567,8 +574,8 @@ proptest! {
     }
 }
 
-/// Counts the heap allocations of four kinds of change, in a model with `count` remote endpoints and a tenth as many services and local
-/// endpoints.
+/// Counts the heap allocations of four kinds of change, in a model with `count` remote endpoints
+/// and a tenth as many services and local endpoints.
 fn allocation_counts(count: u16) -> [u64; 4] {
     let port_toml = |number| {
         format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")

@@ -1,4 +1,5 @@
-//! Tests of the published ports of a swarm's services. The test applies catalog changes in place of the managers.
+//! Tests of the published ports of a swarm's services. The test applies catalog changes in place of
+//! the managers.
 
 use cluster::state::catalog::CatalogEntry;
 use serde_json::{from_value, json};
@@ -31,7 +32,8 @@ impl Manager {
         self.node.set_view(view);
     }
 
-    /// Submits the swarm service `s1` with port 8080 in each network, given by its index, and with that many backends there.
+    /// Submits the swarm service `s1` with port 8080 in each network, given by its index, and with
+    /// that many backends there.
     fn submit(&mut self, networks: &[(usize, u8)]) -> SwarmChanges {
         let service = |&(index, backends): &(usize, u8)| {
             let name = NETWORKS[index].0;

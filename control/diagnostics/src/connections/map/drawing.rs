@@ -91,7 +91,8 @@ fn write_links(page: &mut String, graph: &Graph, places: &HashMap<usize, Place>)
     Ok(())
 }
 
-/// The path of a link, and the place of its label. It crosses each column between its ends in a gap between the nodes.
+/// The path of a link, and the place of its label. It crosses each column between its ends in a gap
+/// between the nodes.
 fn route(
     start: Place,
     end: Place,

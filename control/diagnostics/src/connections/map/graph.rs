@@ -106,7 +106,8 @@ impl Graph {
         graph
     }
 
-    /// The drawn nodes by column, from the clients to the external destinations, in an order that keeps links short.
+    /// The drawn nodes by column, from the clients to the external destinations, in an order that
+    /// keeps links short.
     pub(super) fn columns(&self) -> Vec<Vec<usize>> {
         let depths = self.depths();
         let last = depths.iter().max().map_or(0, |depth| depth + 1);
@@ -152,7 +153,8 @@ impl Graph {
         self.links.retain(|_, ports| !ports.is_empty());
     }
 
-    /// The column of each client and service: behind all that are allowed to connect to it, except where they form a cycle.
+    /// The column of each client and service: behind all that are allowed to connect to it, except
+    /// where they form a cycle.
     fn depths(&self) -> Vec<usize> {
         let mut depths =
             Vec::from_iter(self.nodes.iter().map(|node| usize::from(node.role == Role::Service)));

@@ -1,4 +1,5 @@
-//! One HTML page of who has connected to whom. It loads nothing, and its script only selects parts of it.
+//! One HTML page of who has connected to whom. It loads nothing, and its script only selects parts
+//! of it.
 
 mod drawing;
 mod graph;

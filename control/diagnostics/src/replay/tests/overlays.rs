@@ -1,4 +1,5 @@
-//! Replay tests of an overlay network. The underlay's port is named after its device, and the output names peers as ports.
+//! Replay tests of an overlay network. The underlay's port is named after its device, and the
+//! output names peers as ports.
 
 use super::*;
 

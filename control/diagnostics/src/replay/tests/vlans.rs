@@ -1,4 +1,5 @@
-//! Checks VLAN tagging on ingress and egress, for one parent device that carries an untagged network, a VLAN network and a trunk.
+//! Checks VLAN tagging on ingress and egress, for one parent device that carries an untagged
+//! network, a VLAN network and a trunk.
 
 use super::*;
 
@@ -104,7 +105,8 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         // The native VLAN is accepted untagged or tagged.
         (in_vlan(1, &udp_frame(UNTAGGED_MAC, H)), forwarded("eth1", 4, &["h"])),
         (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED_MAC, H)), forwarded("eth1", 5, &["h"])),
-        // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it as the outermost tag.
+        // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it
+        // as the outermost tag.
         (
             in_vlan(10, &in_vlan(7, &udp_frame(VLAN10_MAC, BCAST))),
             flooded("eth1", 6, &["a", "b", "vm", "router"]),

@@ -18,7 +18,8 @@ pub(in super::super) fn filter_tables() -> Result<Vec<Table>, ProgramError> {
     read_tables(&TABLES[1..])
 }
 
-/// Reads the tables among `candidates` that exist. Listing an absent one would create it and load its module.
+/// Reads the tables among `candidates` that exist. Listing an absent one would create it and load
+/// its module.
 pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {
@@ -28,7 +29,8 @@ pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, Prog
         for &table in
             candidates.iter().filter(|(name, _)| table_names.lines().any(|line| line == *name))
         {
-            // Unlike `iptables -S`, `iptables-save` does not take the xtables lock, so it cannot make another program's update fail.
+            // Unlike `iptables -S`, `iptables-save` does not take the xtables lock, so it cannot
+            // make another program's update fail.
             let save_program = Program::iptables(Backend::Legacy, version, "-save")?;
             tables.push(parse_table(&save_program.run(&["-t", table.0])?, version, table));
         }
@@ -106,7 +108,8 @@ fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Ch
                 rule.conditions
                     .push(Condition::masked(field, vec![mask], vec![set]).negated_if(negated));
             }
-            // The reverse path filter passes: evaluated packets are assumed to arrive on the device that routes to their source.
+            // The reverse path filter passes: evaluated packets are assumed to arrive on the device
+            // that routes to their source.
             "-m" if value == "rpfilter" => {
                 let is_inverted = options.iter().any(|option| option == "--invert");
                 rule.conditions.push(Condition::Constant(!is_inverted));
@@ -147,7 +150,8 @@ fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condit
         }
         "--icmp-type" | "--icmpv6-type" => xtables::icmp_type_match(value.parse().ok()?),
         "--dst-type" => xtables::dst_type_match(value.split(',').map(route_type_bit).sum()),
-        // Simulated packets are never fragments and have no IPv6 routing header, so these options never match.
+        // Simulated packets are never fragments and have no IPv6 routing header, so these options
+        // never match.
         "-f" => Condition::Constant(false),
         "-m" if value == "rt" => Condition::Constant(false),
         _ => return None,
@@ -207,7 +211,8 @@ fn route_type_bit(name: &str) -> u16 {
     }
 }
 
-/// The iptables match extensions that have no effect beyond their options, so that `-m NAME` itself can be ignored.
+/// The iptables match extensions that have no effect beyond their options, so that `-m NAME` itself
+/// can be ignored.
 const DECODED_MATCHES: [&str; 9] =
     ["addrtype", "comment", "conntrack", "icmp", "icmp6", "multiport", "state", "tcp", "udp"];
 

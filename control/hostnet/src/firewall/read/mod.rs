@@ -13,7 +13,8 @@ use super::ruleset::Ruleset;
 pub(super) use legacy::filter_tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
-/// Reads all foreign tables, including those that cannot drop received or forwarded packets, such as `nat`.
+/// Reads all foreign tables, including those that cannot drop received or forwarded packets, such
+/// as `nat`.
 pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
     let mut tables = nft::tables_matching(&mut Nftables::open()?, device, |_| true)?;
     tables.extend(legacy::read_tables(&legacy::TABLES)?);

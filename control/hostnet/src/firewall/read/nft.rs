@@ -22,7 +22,8 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
     })
 }
 
-/// Reads other programs' tables, keeping those for which `filter` returns true. `filter` sees a table's name and chains, but no rules.
+/// Reads other programs' tables, keeping those for which `filter` returns true. `filter` sees a
+/// table's name and chains, but no rules.
 pub(super) fn tables_matching(
     nftables: &mut Nftables,
     device: &str,
@@ -143,14 +144,16 @@ fn loaded_field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
         ("payload", 2) => Field::Transport(usize_attr(3)?, usize_attr(4)?),
         // The expression `fib daddr type`, which loads the destination's route type.
         ("fib", 3) if attrs.number(3) == Some(2) => Field::DestinationType,
-        // The reverse path check `fib saddr oif`, with the flags `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_PRESENT`.
+        // The reverse path check `fib saddr oif`, with the flags `NFTA_FIB_F_SADDR` and
+        // `NFTA_FIB_F_PRESENT`.
         ("fib", 1) if attrs.number(3)? & 0x21 == 0x21 => Field::HasReversePath,
         ("fib", 1) if attrs.number(3)? & 0x01 != 0 => Field::ReverseIndex,
         _ => return None,
     })
 }
 
-/// Applies the AND mask of a `bitwise` expression to the loaded field. Shifts and XOR are not supported.
+/// Applies the AND mask of a `bitwise` expression to the loaded field. Shifts and XOR are not
+/// supported.
 fn apply_bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
     let is_simple_mask = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()

@@ -8,7 +8,8 @@ use netdev::netlink::nftables::{Attributes, ChainId, Nftables};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Element {
     pub keys: RangeInclusive<Vec<u8>>,
-    /// The raw attributes of a map element's value (`NFTA_SET_ELEM_DATA`); empty for an element of a plain set.
+    /// The raw attributes of a map element's value (`NFTA_SET_ELEM_DATA`); empty for an element of
+    /// a plain set.
     pub data: Vec<u8>,
 }
 
@@ -32,7 +33,8 @@ pub(super) fn read_elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> 
     Some(bounds.iter().enumerate().filter(|(_, bound)| bound.is_start).map(to_element).collect())
 }
 
-/// One boundary of a set interval. The kernel stores an interval as its first key and the key after its last.
+/// One boundary of a set interval. The kernel stores an interval as its first key and the key after
+/// its last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Bound {
     key: Vec<u8>,

@@ -25,7 +25,8 @@ pub(super) fn target_action(name: &str) -> Action {
     }
 }
 
-/// A condition on the destination's route type. Bit `n` of `types` selects the `RTN_*` type with number `n`.
+/// A condition on the destination's route type. Bit `n` of `types` selects the `RTN_*` type with
+/// number `n`.
 pub(super) fn dst_type_match(types: u16) -> Condition {
     let route_types = [RTN_UNICAST, RTN_LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
     let ranges = route_types.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
@@ -68,11 +69,13 @@ fn decode_match(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Co
         ("icmp" | "icmp6", 0) => {
             icmp_type_match(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0)
         }
-        // An `addrtype` match is supported only if it tests the destination and has no flag other than `XT_ADDRTYPE_INVERT_DEST`.
+        // An `addrtype` match is supported only if it tests the destination and has no flag other
+        // than `XT_ADDRTYPE_INVERT_DEST`.
         ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
             dst_type_match(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
         }
-        // Evaluated packets are assumed to pass the reverse path filter. The flag is `XT_RPFILTER_INVERT`.
+        // Evaluated packets are assumed to pass the reverse path filter. The flag is
+        // `XT_RPFILTER_INVERT`.
         ("rpfilter", 0) => Condition::Constant(info.u8_at(0)? & 8 == 0),
         // Simulated packets have no IPv6 routing header, so the `rt` extension never matches.
         ("rt", _) => Condition::Constant(false),
@@ -105,7 +108,8 @@ fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Conditio
     Some(vec![port_condition(0, 1)?, port_condition(2, 2)?])
 }
 
-/// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.
+/// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start
+/// of a range, invert flag.
 fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
     let port_offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let mut ranges = Vec::new();
@@ -118,7 +122,8 @@ fn decode_multiport(info: MatchData<'_>) -> Option<Condition> {
     Some(Condition::port_in(port_offset, ranges).negated_if(info.u8_at(47)? != 0))
 }
 
-/// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`; `None` if it tests more than the conntrack state.
+/// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`; `None` if it tests more than
+/// the conntrack state.
 fn decode_conntrack(info: MatchData<'_>) -> Option<Condition> {
     const STATE_FLAG: u16 = 1;
     const ALIAS_FLAG: u16 = 1 << 13;

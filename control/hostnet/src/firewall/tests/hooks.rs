@@ -1,4 +1,5 @@
-//! Tests of rules in the prerouting and postrouting hooks, of per-device forwarding sysctls, and of traffic to the gateway address.
+//! Tests of rules in the prerouting and postrouting hooks, of per-device forwarding sysctls, and of
+//! traffic to the gateway address.
 
 use super::*;
 

@@ -26,7 +26,8 @@ fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sa
     }
 }
 
-/// Rekeying is rate-limited, because only a few generations of old SAs can be kept for their grace period.
+/// Rekeying is rate-limited, because only a few generations of old SAs can be kept for their grace
+/// period.
 #[test]
 fn rekeying_by_volume_is_rate_limited() {
     let mut test = Fixture::with_sas();

@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::testing::{Key, SaTable, WORKERS};
 
-/// A short rekeying interval, so that SAs are replaced within simulated minutes. The grace period is a quarter of it.
+/// A short rekeying interval, so that SAs are replaced within simulated minutes. The grace period
+/// is a quarter of it.
 const REKEY_INTERVAL: Duration = Duration::from_secs(20);
 /// The longest time for the control thread and the workers to apply a command.
 const MAX_APPLY_DELAY_MS: u64 = 300;
@@ -61,7 +62,8 @@ struct Packet {
     key: Key,
 }
 
-/// A simulated TCP connection. Both arrays are indexed by host: its ID for the connection, and the events in flight to it.
+/// A simulated TCP connection. Both arrays are indexed by host: its ID for the connection, and the
+/// events in flight to it.
 struct Connection {
     is_broken: bool,
     conn_ids: [Option<ConnectionId>; 2],
@@ -71,7 +73,8 @@ struct Connection {
 impl Node {
     fn new(host: usize, boot_id: u32, now: Duration) -> Self {
         let mut rng_state = (u64::from(boot_id) << 8 | host as u64) + 1;
-        // The generator yields few distinct values, so that SPIs collide between hosts and over time.
+        // The generator yields few distinct values, so that SPIs collide between hosts and over
+        // time.
         let random =
             Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut rng_state) % 997).unwrap());
         let mut keyring =
@@ -217,7 +220,8 @@ impl World {
         }
     }
 
-    /// Simulates an outgoing connection. The initiator's handshake completes before the responder's.
+    /// Simulates an outgoing connection. The initiator's handshake completes before the
+    /// responder's.
     fn connect(&mut self, host: usize, conn: ConnectionId) {
         let (mut conn_ids, mut inbox) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
         conn_ids[host] = Some(conn);
@@ -259,7 +263,8 @@ impl World {
         }
     }
 
-    /// Whether a host has been running for at least a second since its last suspend, which is enough to notice that its SAs expired.
+    /// Whether a host has been running for at least a second since its last suspend, which is
+    /// enough to notice that its SAs expired.
     fn is_awake(&self, host: usize) -> bool {
         self.hosts[host].resume_at + Duration::from_secs(1) <= self.now
     }
@@ -271,7 +276,8 @@ impl World {
         self.packets.extend(sas.map(|(spi, key)| Packet { arrival, receiver, spi, key }));
     }
 
-    /// Delivers the due packets, and asserts that each has an inbound SA, unless the receiver has restarted or is suspended.
+    /// Delivers the due packets, and asserts that each has an inbound SA, unless the receiver has
+    /// restarted or is suspended.
     fn receive_packets(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrival <= self.now) {
             let Packet { receiver, spi, key, .. } = packet;
@@ -337,13 +343,15 @@ fn any_scenario() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// During the faults no key may be reused, and no packet may arrive before its inbound SA is installed, except after a restart.
+    /// During the faults no key may be reused, and no packet may arrive before its inbound SA is
+    /// installed, except after a restart.
     #[test]
     fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in any_scenario()) {
         let mut world = World::new(seed);
         steps.into_iter().for_each(|step| world.apply_step(step));
         let resume_time = world.hosts.iter().map(|host| host.resume_at).max().unwrap_or_default();
-        // Advances until no host is suspended. A host that is awake keeps sending packets meanwhile.
+        // Advances until no host is suspended. A host that is awake keeps sending packets
+        // meanwhile.
         world.advance(resume_time.saturating_sub(world.now));
         world.max_latency_ms = 10;
         world.outage_end = Duration::ZERO;

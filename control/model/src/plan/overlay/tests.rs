@@ -124,7 +124,8 @@ fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed()
     assert_eq!((endpoint.segment, endpoint.mac), remote.mac_key());
     assert!(!changes.iter().any(Change::is_removal));
 
-    // The endpoint can migrate back to the peer, although its address is then quarantined on this host.
+    // The endpoint can migrate back to the peer, although its address is then quarantined on this
+    // host.
     assert_eq!(change_kinds(&plan(&next, BASE).changes), "EndpointRemoved PeerChanged RemoteAdded");
 }
 
@@ -223,7 +224,8 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
     assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, 1500).unwrap()), 1350);
 }
 
-/// If a failed plan recorded the device's new state, the next plan would not notice that it has changed.
+/// If a failed plan recorded the device's new state, the next plan would not notice that it has
+/// changed.
 #[test]
 fn underlay_device_state_is_recorded_only_if_planning_succeeds() {
     let inventory = inventory_of(BASE);
@@ -235,7 +237,8 @@ fn underlay_device_state_is_recorded_only_if_planning_succeeds() {
     assert_eq!(plan_with(BASE).unwrap().link(), &smaller_mtu);
 }
 
-/// The underlay waits for a first address, and keeps a removed address until the device gets another.
+/// The underlay waits for a first address, and keeps a removed address until the device gets
+/// another.
 #[test]
 fn underlay_address_changes_only_when_a_replacement_is_assigned() {
     let mut inventory = Inventory::default();
@@ -357,8 +360,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
-/// Generates an overlay configuration. Each address from 10.0.9.2 upwards is unused, local, or on one of up to two peers. Some additional
-/// local endpoints have automatic addresses.
+/// Generates an overlay configuration. Each address from 10.0.9.2 upwards is unused, local, or on
+/// one of up to two peers. Some additional local endpoints have automatic addresses.
 fn any_config() -> impl Strategy<Value = String> {
     let placements = prop::collection::vec(0_u8..4, 1..12);
     (placements, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
@@ -407,7 +410,8 @@ fn apply_change(model: &mut Model, change: &Change) {
 }
 
 proptest! {
-    /// After any sequence of migrations, addresses and IDs are unique, and applying a plan's changes to a model gives the next model.
+    /// After any sequence of migrations, addresses and IDs are unique, and applying a plan's
+    /// changes to a model gives the next model.
     #[test]
     fn endpoint_migrations_keep_addresses_and_port_ids_unique(configs in prop::collection::vec(any_config(), 1..17)) {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());

@@ -17,7 +17,8 @@ use super::networks;
 use super::options::{DISABLE_DNS_OPTION, Network, Settings, Subnet};
 use crate::network::list;
 
-/// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and DNS.
+/// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
+/// DNS.
 pub(super) fn create(api: &Path, mut description: Value) -> Result<Value> {
     let spec = with_dns_options(&mut description)?;
     let settings = spec.settings(api)?;
@@ -60,7 +61,8 @@ pub(super) fn create(api: &Path, mut description: Value) -> Result<Value> {
     Ok(description)
 }
 
-/// Rewrites `--dns` and `--disable-dns` as options, which Podman stores, and parses the description.
+/// Rewrites `--dns` and `--disable-dns` as options, which Podman stores, and parses the
+/// description.
 fn with_dns_options(description: &mut Value) -> Result<Network> {
     let parse = |description: &Value| {
         Network::deserialize(description).map_err(|error| Code::Decode.error(error))
@@ -75,7 +77,8 @@ fn with_dns_options(description: &mut Value) -> Result<Network> {
         description["network_dns_servers"] = Value::Null;
     }
     if description["dns_enabled"] == false {
-        // Podman's Docker API sends false for every driver but `bridge`, although its clients need DNS.
+        // Podman's Docker API sends false for every driver but `bridge`, although its clients need
+        // DNS.
         let command = fs::read(format!("/proc/{}/cmdline", parent_id())).unwrap_or_default();
         if command.split(|byte| *byte == 0).any(|argument| argument.starts_with(b"--disable-dns")) {
             description["options"][DISABLE_DNS_OPTION] = "true".into();
@@ -123,7 +126,8 @@ fn with_subnet(keys: &Keys, subnet: IpNet) -> Keys {
     keys
 }
 
-/// Derives a unique local IPv6 /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name and random ID.
+/// Derives a unique local IPv6 /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name
+/// and random ID.
 fn unique_local_subnet(network: &Network) -> IpNet {
     let hash = digest(&SHA256, format!("{}/{}", network.name, network.id).as_bytes());
     let mut octets = [0; 16];

@@ -26,12 +26,14 @@ use super::super::error::{Code, Result};
 
 /// Where Podman keeps a file `NAME.json` for each network, unless `network_config_dir` is set.
 pub const NETWORK_DIRECTORY: &str = "/etc/containers/networks";
-/// The (table, key) of the daemon's record that marks a network as created for Podman. The value is the network's name in Podman.
+/// The (table, key) of the daemon's record that marks a network as created for Podman. The value is
+/// the network's name in Podman.
 const OWNER_RECORD: (&str, &str) = ("heddle.podman", "network");
 /// The interval between attempts to watch Podman's network directory while it does not exist.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Deletes the networks that Podman removes, through the API at `api`. Never returns, unless inotify fails.
+/// Deletes the networks that Podman removes, through the API at `api`. Never returns, unless
+/// inotify fails.
 pub async fn watch_removals(api: PathBuf) {
     if let Err(error) = watch_directory(&api).await {
         tracing::warn!(%error, "cannot watch {NETWORK_DIRECTORY} for removed Podman networks");
@@ -72,8 +74,8 @@ fn deleted_networks(events: &OwnedFd) -> Vec<String> {
     names
 }
 
-/// Deletes leftover networks that Podman has removed and whose name or subnets conflict with a new network.
-/// Podman rejects duplicate names, so a network with the same name must be a leftover.
+/// Deletes leftover networks that Podman has removed and whose name or subnets conflict with a new
+/// network. Podman rejects duplicate names, so a network with the same name must be a leftover.
 pub(super) fn prune_conflicts(client: &Attachments, name: &str, subnets: &[IpNet]) -> Result<()> {
     prune(client, |other, network| {
         other == name
@@ -123,8 +125,9 @@ pub(super) fn warn_of_overlaps(client: &Attachments, subnets: &[IpNet]) -> Resul
     Ok(())
 }
 
-/// Returns a network, and creates it if necessary. A new network is marked for deletion together with the Podman network `owner`, except if
-/// it may be shared: by other hosts (an overlay), or by other Podman networks (selected with `-o name`).
+/// Returns a network, and creates it if necessary. A new network is marked for deletion together
+/// with the Podman network `owner`, except if it may be shared: by other hosts (an overlay), or by
+/// other Podman networks (selected with `-o name`).
 pub(super) fn find_or_create(
     client: &Attachments,
     owner: &str,
@@ -153,7 +156,8 @@ fn free_subnet_test(client: &Attachments) -> Result<impl Fn(&IpNet) -> bool> {
     let networks = client.call(AsyncClient::networks)?;
     let routes = Netlink::open().and_then(|mut netlink| netlink.destinations());
     let routes = routes.map_err(|error| Code::Io.error(error))?.into_iter();
-    // Ignore prefixes shorter than /8: they are default routes, or the two /1 routes with which a VPN overrides the default route.
+    // Ignore prefixes shorter than /8: they are default routes, or the two /1 routes with which a
+    // VPN overrides the default route.
     let routes = routes.filter(|(_, length)| *length >= 8);
     let routes = routes.filter_map(|(address, length)| IpNet::new(address, length).ok());
     let used_subnets: Vec<IpNet> = routes.chain(podman_subnets()).collect();
@@ -173,7 +177,8 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
     subnet.ok_or_else(|| Code::InvalidConfig.error("no subnet is free; name one with --subnet"))
 }
 
-/// The subnets in all of Podman's network files. The host's routes are not enough, because a bridge without containers has no route.
+/// The subnets in all of Podman's network files. The host's routes are not enough, because a bridge
+/// without containers has no route.
 fn podman_subnets() -> impl Iterator<Item = IpNet> {
     let files = fs::read_dir(NETWORK_DIRECTORY).into_iter().flatten().flatten();
     let texts = files.filter_map(|file| fs::read_to_string(file.path()).ok());

@@ -1,4 +1,5 @@
-//! Podman's description of a network, and the translation of its options into the keys of `[[network]]`.
+//! Podman's description of a network, and the translation of its options into the keys of
+//! `[[network]]`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +16,8 @@ use super::super::ipam::Ip;
 use super::super::pools::Pool;
 use super::super::reference_keys::unsupported;
 
-/// The option that stands for `--disable-dns`. Podman does not keep that flag for a network without its own IPAM.
+/// The option that stands for `--disable-dns`. Podman does not keep that flag for a network without
+/// its own IPAM.
 pub(super) const DISABLE_DNS_OPTION: &str = "disable_dns";
 
 #[derive(Debug, Deserialize)]
@@ -65,7 +67,8 @@ pub(super) struct Settings {
     pub(super) metric: Option<u32>,
     pub(super) has_default_route: bool,
     pub(super) has_dns: bool,
-    /// The VLAN of a network without a parent. Each network is a broadcast domain of its own already.
+    /// The VLAN of a network without a parent. Each network is a broadcast domain of its own
+    /// already.
     pub(super) local_vlan: Option<u16>,
 }
 
@@ -78,7 +81,8 @@ impl Network {
         self.subnets.iter().flatten().find(|subnet| subnet.subnet == prefix)
     }
 
-    /// Whether heddle assigns the containers' IP addresses. False with `--ipam-driver none` or `dhcp`.
+    /// Whether heddle assigns the containers' IP addresses. False with `--ipam-driver none` or
+    /// `dhcp`.
     pub(super) fn wants_addresses(&self) -> bool {
         let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         driver.is_none_or(|driver| ["", "host-local"].contains(&driver.as_str()))
@@ -138,7 +142,8 @@ impl Settings {
         self.keys["name"].as_str().unwrap_or_default()
     }
 
-    /// Whether the network is a bridge without a parent. Only then can heddle choose its subnets without regard to a LAN or other hosts.
+    /// Whether the network is a bridge without a parent. Only then can heddle choose its subnets
+    /// without regard to a LAN or other hosts.
     pub(super) fn is_host_local(&self) -> bool {
         self.keys.get("driver").is_none_or(|driver| driver == "bridge")
             && !self.keys.contains_key("parent")

@@ -1,5 +1,5 @@
-//! A container's published ports. netavark passes them to each of the container's networks, but a host port
-//! can be published only once, so only one of the container's endpoints publishes them.
+//! A container's published ports. netavark passes them to each of the container's networks, but a
+//! host port can be published only once, so only one of the container's endpoints publishes them.
 
 use client::AsyncClient;
 use client::objects::HostPort;
@@ -14,8 +14,9 @@ pub(super) fn netns_of(client: &Attachments, endpoint: &str) -> Result<Option<St
     Ok(ports.into_iter().find(|port| port.name == endpoint).and_then(|port| port.netns))
 }
 
-/// Publishes a container's ports through one of its endpoints in `netns`. It prefers a network without a
-/// parent device, then one that is not internal, and then the endpoint that already publishes them.
+/// Publishes a container's ports through one of its endpoints in `netns`. It prefers a network
+/// without a parent device, then one that is not internal, and then the endpoint that already
+/// publishes them.
 pub(super) fn publish(client: &Attachments, netns: &str, ports: Vec<HostPort>) -> Result<()> {
     let mut endpoints = client.call(AsyncClient::ports)?;
     endpoints.retain(|port| {

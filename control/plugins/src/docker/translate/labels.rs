@@ -9,7 +9,8 @@ use thiserror::Error;
 use crate::docker::swarm_objects::Service;
 
 const LABEL_PREFIX: &str = "heddle.";
-/// The `[[service]]` settings that are taken from the swarm service's definition, and that labels cannot set.
+/// The `[[service]]` settings that are taken from the swarm service's definition, and that labels
+/// cannot set.
 pub(in crate::docker) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
 /// The `[[service]]` settings that `heddle.*` labels can set.
 pub(in crate::docker) const LABEL_KEYS: [&str; 7] =

@@ -1,5 +1,5 @@
-//! The listeners of a swarm service without the label `heddle.port`: as with Docker's overlay driver, its
-//! virtual IP balances every port.
+//! The listeners of a swarm service without the label `heddle.port`: as with Docker's overlay
+//! driver, its virtual IP balances every port.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,12 @@ use dataplane::wire::protocol::{SCTP, TCP, UDP};
 
 use crate::docker::swarm_objects::PortConfig;
 
-/// Builds listeners that cover all ports, with a separate one for each of `ports_of` a protocol that is published in ingress mode.
+/// Builds listeners that cover all ports, with a separate one for each of `ports_of` a protocol
+/// that is published in ingress mode.
 ///
-/// The first listener of a target carries the connections of all its host ports, so those that are `published` already stay first. Without
-/// `is_complete`, the result suits hosts of version 0.3.0: it has no SCTP, and leaves further host ports of a target to Docker.
+/// The first listener of a target carries the connections of all its host ports, so those that are
+/// `published` already stay first. Without `is_complete`, the result suits hosts of version 0.3.0:
+/// it has no SCTP, and leaves further host ports of a target to Docker.
 pub(super) fn for_all_ports<'p>(
     ports_of: impl Fn(u8) -> &'p [PortConfig],
     published: &[u16],

@@ -1,9 +1,11 @@
 //! The translation of a swarm's services and tasks into heddle's services. It is a pure function.
 //!
-//! A swarm service becomes one heddle service in each heddle network that it or one of its live tasks has. The pair of the two IDs
-//! identifies that service. Its name and its published ports stay as they are while it exists, so no update resets a connection.
+//! A swarm service becomes one heddle service in each heddle network that it or one of its live
+//! tasks has. The pair of the two IDs identifies that service. Its name and its published ports
+//! stay as they are while it exists, so no update resets a connection.
 //!
-//! These are the fields of swarmkit's `api/specs.proto` and `api/objects.proto` that affect a service's traffic:
+//! These are the fields of swarmkit's `api/specs.proto` and `api/objects.proto` that affect a
+//! service's traffic:
 //!
 //! | field | use |
 //! |---|---|
@@ -42,7 +44,8 @@ use super::swarm_objects::{Service, Task};
 use labels::Labels;
 use placement::{HeddleNetwork, Placement};
 
-/// How much longer than its grace period a task keeps its connections. The swarm waits 2 s before the stop signal, and the engine may be slow.
+/// How much longer than its grace period a task keeps its connections. The swarm waits 2 s before
+/// the stop signal, and the engine may be slow.
 const DRAIN_MARGIN: Duration = Duration::from_secs(20);
 /// The default of `drain`.
 const MIN_DRAIN: Duration = Duration::from_secs(30);
@@ -212,8 +215,8 @@ impl<'a> Source<'a> {
         self.definitions.iter().copied().find(|definition| definition.network == network.name)
     }
 
-    /// The swarm releases a VIP when an update removes its network, but the engines resolve to it until the last task there has stopped.
-    /// So it stays, unless the swarm has allocated it again.
+    /// The swarm releases a VIP when an update removes its network, but the engines resolve to it
+    /// until the last task there has stopped. So it stays, unless the swarm has allocated it again.
     fn vip_in(&self, index: &Index<'_>, network: HeddleNetwork<'_>) -> Vec<IpAddr> {
         // The allocator updates the VIPs some time after the spec.
         let listed = self.service.vips().find(|(id, _)| *id == network.id).map(|(_, vip)| vip);
@@ -224,7 +227,8 @@ impl<'a> Source<'a> {
         old_vips.copied().filter(|vip| !index.allocated.contains(&(network.id, *vip))).collect()
     }
 
-    /// The listeners in a network. `is_publishing` says whether the published ports of a protocol go through it.
+    /// The listeners in a network. `is_publishing` says whether the published ports of a protocol
+    /// go through it.
     fn listeners(
         &self,
         context: &Context,
@@ -254,7 +258,8 @@ impl<'a> Source<'a> {
         (drain > MIN_DRAIN).then_some(drain)
     }
 
-    /// The running tasks that a definition lists: those that are about to be stopped, and those that their host does not announce.
+    /// The running tasks that a definition lists: those that are about to be stopped, and those
+    /// that their host does not announce.
     fn listed_backends(&self, context: &Context, network: HeddleNetwork<'_>) -> Vec<BackendSpec> {
         let mut backends = BTreeMap::new();
         for task in self.live_tasks.iter().filter(|task| task.is_running()) {

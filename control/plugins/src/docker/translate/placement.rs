@@ -8,8 +8,8 @@ use super::{Index, Source};
 use crate::docker::engine_objects::Network;
 use crate::docker::swarm_objects::Task;
 
-/// A swarm network with heddle's driver. Of a task's networks, the first in this type's order has its default route, unless that is internal
-/// (moby, `Endpoint.Less`).
+/// A swarm network with heddle's driver. Of a task's networks, the first in this type's order has
+/// its default route, unless that is internal (moby, `Endpoint.Less`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HeddleNetwork<'a> {
     is_internal: bool,
@@ -40,9 +40,11 @@ impl<'a> HeddleNetwork<'a> {
 
 pub(super) struct Placement<'a> {
     pub(super) networks: Networks<'a>,
-    /// Those of `networks` through which published TCP ports reach the tasks. There are several only after an update has removed one.
+    /// Those of `networks` through which published TCP ports reach the tasks. There are several
+    /// only after an update has removed one.
     tcp: Networks<'a>,
-    /// The same for UDP, which follows the tasks' default routes: a server that is bound to all addresses replies from that address.
+    /// The same for UDP, which follows the tasks' default routes: a server that is bound to all
+    /// addresses replies from that address.
     udp: Networks<'a>,
 }
 
@@ -57,7 +59,8 @@ impl<'a> Placement<'a> {
         let mut networks = of_new_tasks.clone();
         networks.extend(of_live_tasks.iter().flatten().copied().filter(is_defined));
 
-        // While a service moves from or to networks of other drivers only, Docker's ingress network has the tasks that can serve its ports.
+        // While a service moves from or to networks of other drivers only, Docker's ingress network
+        // has the tasks that can serve its ports.
         let running_tasks = source.live_tasks.iter().copied().filter(|task| task.is_running());
         let are_outside: BTreeSet<_> =
             running_tasks.map(|task| networks_of(task).is_empty()).collect();
@@ -65,7 +68,8 @@ impl<'a> Placement<'a> {
             return Self { networks, tcp: Networks::new(), udp: Networks::new() };
         }
 
-        // A network keeps the TCP ports while any task has it, because connections may go through it.
+        // A network keeps the TCP ports while any task has it, because connections may go through
+        // it.
         let has_ports = |network: &HeddleNetwork<'_>| {
             source.definition_in(*network).is_some_and(|old| !old.published.is_empty())
         };

@@ -1,4 +1,5 @@
-//! Finds the tasks that do not run because of heddle, by the errors that the swarm has recorded for them.
+//! Finds the tasks that do not run because of heddle, by the errors that the swarm has recorded for
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ const DRIVER_METHODS: [&str; 2] = ["NetworkDriver.", "IpamDriver."];
 /// The scheduler's and the engine's words for a node without the plugin.
 const MISSING_PLUGIN: [&str; 2] = ["missing plugin", "plugin \"heddle"];
 
-/// Reports the service `name` if the latest error of one of its replicas is heddle's, and the replica has not started since.
+/// Reports the service `name` if the latest error of one of its replicas is heddle's, and the
+/// replica has not started since.
 pub(super) fn report(name: &str, tasks: &[&Task], problems: &mut Problems) {
     let mut latest_by_replica = BTreeMap::new();
     let mut tasks = tasks.to_vec();

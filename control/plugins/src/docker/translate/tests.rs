@@ -18,7 +18,8 @@ fn address(network: char, host: u8) -> String {
     format!("10.0.{}.{host}", u32::from(network))
 }
 
-/// The service `app`, which publishes 8080:80. Each character of `networks` is the ID of one of its networks.
+/// The service `app`, which publishes 8080:80. Each character of `networks` is the ID of one of its
+/// networks.
 fn service(networks: &str) -> Value {
     let vip = |id| json!({ "NetworkID": id, "Addr": format!("{}/24", address(id, 2)) });
     let targets = Value::from_iter(networks.chars().map(|id| json!({ "Target": id })));
@@ -272,7 +273,8 @@ fn malformed_swarm_services_networks_and_tasks_are_skipped() {
 }
 
 proptest! {
-    /// Each step gives the service new networks, starts a task with them, and may stop the oldest task.
+    /// Each step gives the service new networks, starts a task with them, and may stop the oldest
+    /// task.
     #[test]
     fn updates_keep_every_task_reachable_and_no_connection_loses_its_network(
         steps in prop::collection::vec(("[abc]{1,3}", any::<bool>()), 1..12),

@@ -1,6 +1,8 @@
-//! The names that one endpoint has resolved, with their addresses. The table that workers read is derived from them.
+//! The names that one endpoint has resolved, with their addresses. The table that workers read is
+//! derived from them.
 //!
-//! Programs keep addresses beyond their TTL, so one stays for at least [`RETENTION_SECONDS`] after its last answer or new connection.
+//! Programs keep addresses beyond their TTL, so one stays for at least [`RETENTION_SECONDS`] after
+//! its last answer or new connection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -21,7 +23,8 @@ pub(super) struct Answers {
     entries: BTreeMap<Pair, Entry>,
     /// The keys of `entries` by [`Entry::order`].
     by_age: BTreeMap<u64, Pair>,
-    /// The latest CNAME targets, each with the queried name. Some resolvers follow a chain themselves.
+    /// The latest CNAME targets, each with the queried name. Some resolvers follow a chain
+    /// themselves.
     targets: VecDeque<(String, String)>,
     domains: Vec<Domain>,
     is_audit: bool,
@@ -44,7 +47,8 @@ impl Answers {
     /// Rebuilds the table if the policy's domains have changed. `path` is that of the journal.
     pub(super) fn set_policy(&mut self, policy: &EffectivePolicy, path: Option<PathBuf>) {
         let domains = Vec::from_iter(policy.domains().map(|(domain, _)| domain.clone()));
-        // A domain rule may be added later, when the endpoint's programs have their addresses already.
+        // A domain rule may be added later, when the endpoint's programs have their addresses
+        // already.
         let needs_journal = self.journal.is_none() && !policy.is_basic();
         if domains == self.domains && policy.is_audit() == self.is_audit && !needs_journal {
             return;
@@ -80,7 +84,8 @@ impl Answers {
         }
     }
 
-    /// Records all addresses of a response under the queried name, whatever CNAME records lead to them.
+    /// Records all addresses of a response under the queried name, whatever CNAME records lead to
+    /// them.
     pub(super) fn record(&mut self, name: &str, response: &Response, source: Source, now: u64) {
         let is_trusted = source == Source::Upstream;
         let has_domain = self.domains.iter().any(|domain| domain.matches(name));
@@ -115,7 +120,8 @@ impl Answers {
     pub(super) fn maintain(&mut self, now: u64) {
         if now >= self.next_expiry_check {
             self.next_expiry_check = now + EXPIRY_STEP_SECONDS / 10;
-            // Storing the use of an address now, and not only at its expiry, keeps it across a restart.
+            // Storing the use of an address now, and not only at its expiry, keeps it across a
+            // restart.
             let used = Vec::from_iter(
                 self.entries
                     .iter()
@@ -173,7 +179,8 @@ impl Answers {
         self.entries.insert(pair, Entry { order, ..entry });
     }
 
-    /// Removes an old entry. It passes over a few that are in use, so a name with ever new addresses does not displace the others.
+    /// Removes an old entry. It passes over a few that are in use, so a name with ever new
+    /// addresses does not displace the others.
     fn evict(&mut self) {
         for remaining in (0..MAX_PASSED_OVER).rev() {
             let Some((_, pair)) = self.by_age.pop_first() else { return };

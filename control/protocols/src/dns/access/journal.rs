@@ -1,6 +1,8 @@
-//! The file of one endpoint's resolved addresses. A line is `EXPIRY ADDRESS NAME;`, with the expiry in seconds since the Unix epoch.
+//! The file of one endpoint's resolved addresses. A line is `EXPIRY ADDRESS NAME;`, with the expiry
+//! in seconds since the Unix epoch.
 //!
-//! The DNS thread appends before it responds. Nothing is synchronised to disk: programs that hold addresses do not outlive a reboot.
+//! The DNS thread appends before it responds. Nothing is synchronised to disk: programs that hold
+//! addresses do not outlive a reboot.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

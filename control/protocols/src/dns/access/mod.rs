@@ -1,7 +1,8 @@
-//! Access control in DNS: which names an endpoint may resolve, and which addresses it has been given.
+//! Access control in DNS: which names an endpoint may resolve, and which addresses it has been
+//! given.
 //!
-//! The control thread sets an endpoint's policy before the endpoint can send, and the DNS thread reads it for every query. They share
-//! a lock, which no worker takes.
+//! The control thread sets an endpoint's policy before the endpoint can send, and the DNS thread
+//! reads it for every query. They share a lock, which no worker takes.
 
 mod answers;
 mod journal;
@@ -44,7 +45,8 @@ pub struct Registry {
     clients: BTreeMap<String, Client>,
     by_address: HashMap<(SegmentId, IpAddr), String>,
     by_netns: HashMap<String, BTreeSet<String>>,
-    /// The outcome of the last attempt to take over the engine's resolver, by the path of the namespace.
+    /// The outcome of the last attempt to take over the engine's resolver, by the path of the
+    /// namespace.
     pub(super) interceptions: HashMap<String, Result<(), String>>,
     directory: Option<PathBuf>,
     denied_names: Vec<DeniedName>,
@@ -70,7 +72,8 @@ struct Client {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Querier {
     endpoints: Vec<String>,
-    /// Set for an unknown source, which may be a filtered endpoint in a network without anti-spoofing.
+    /// Set for an unknown source, which may be a filtered endpoint in a network without
+    /// anti-spoofing.
     is_suspect: bool,
     pub(super) is_enforced: bool,
     pub(super) has_cluster_dns: bool,
@@ -152,7 +155,8 @@ impl Registry {
             .is_some_and(|client| client.intercepts_engine && client.netns.is_some())
     }
 
-    /// Why the endpoint's container can reach the engine's resolver, although its policy forbids that.
+    /// Why the endpoint's container can reach the engine's resolver, although its policy forbids
+    /// that.
     pub fn interception_error(&self, endpoint: &str) -> Option<String> {
         let client = self
             .clients
@@ -183,7 +187,8 @@ impl Registry {
         (std::mem::take(&mut self.denied_names), std::mem::take(&mut self.missed_names))
     }
 
-    /// Reads what the previous process has stored since this one began, and deletes the files of unknown endpoints.
+    /// Reads what the previous process has stored since this one began, and deletes the files of
+    /// unknown endpoints.
     pub fn complete_start(&mut self) {
         for client in self.clients.values_mut() {
             client.answers.load();
@@ -276,7 +281,8 @@ impl Registry {
         }
     }
 
-    /// The querier's endpoints whose policies forbid a name. There are none if a rule of any of them allows it.
+    /// The querier's endpoints whose policies forbid a name. There are none if a rule of any of
+    /// them allows it.
     fn objectors<'q>(&self, querier: &'q Querier, name: &str) -> Vec<&'q String> {
         let mut objectors = Vec::new();
         for endpoint in &querier.endpoints {
@@ -331,7 +337,8 @@ impl Querier {
     }
 }
 
-/// A name in lower case and without the final dot. Bytes that no domain has, such as a dot within a label, are written as `\DDD`.
+/// A name in lower case and without the final dot. Bytes that no domain has, such as a dot within a
+/// label, are written as `\DDD`.
 pub(super) fn name_text(name: &hickory_proto::rr::Name) -> String {
     let mut text = String::with_capacity(name.len());
     for label in name.iter() {
@@ -349,7 +356,8 @@ pub(super) fn name_text(name: &hickory_proto::rr::Name) -> String {
     text
 }
 
-/// How long after a container's start its queries wait for its identity. It is shorter than the retry interval of musl's resolver.
+/// How long after a container's start its queries wait for its identity. It is shorter than the
+/// retry interval of musl's resolver.
 const MAX_HOLD: Duration = Duration::from_secs(2);
 /// For each endpoint, between two calls of [`Registry::take_denied_names`].
 const MAX_DENIED_NAMES: usize = 256;

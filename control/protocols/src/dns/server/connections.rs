@@ -33,8 +33,9 @@ impl ClientConnection {
 }
 
 impl Drop for ClientConnection {
-    /// Resets the connection unless the client closed it first. A normal close would leave the socket in TIME_WAIT, and for a minute a
-    /// server in the container could not bind port 53 without `SO_REUSEADDR`.
+    /// Resets the connection unless the client closed it first. A normal close would leave the
+    /// socket in TIME_WAIT, and for a minute a server in the container could not bind port 53
+    /// without `SO_REUSEADDR`.
     fn drop(&mut self) {
         if !self.connection.has_eof {
             self.connection.reset_on_close();
@@ -66,7 +67,8 @@ impl Server {
         true
     }
 
-    /// Reads and answers the queries on a TCP connection. Returns whether more input may be pending.
+    /// Reads and answers the queries on a TCP connection. Returns whether more input may be
+    /// pending.
     pub(super) fn read_connection(&mut self, number: usize, now: Duration) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
         let result = client.connection.read();

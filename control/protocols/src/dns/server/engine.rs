@@ -1,7 +1,8 @@
 //! Asks Docker Engine's resolver on behalf of a container, so that it keeps the engine's names.
 //!
-//! The engine forwards a name that it does not have, possibly from the host's namespace. It cannot forward a query with a TSIG record,
-//! since it has no key to sign it with (`Conn.WriteMsg` in miekg/dns), and answers SERVFAIL. Such a query asks for local names only.
+//! The engine forwards a name that it does not have, possibly from the host's namespace. It cannot
+//! forward a query with a TSIG record, since it has no key to sign it with (`Conn.WriteMsg` in
+//! miekg/dns), and answers SERVFAIL. Such a query asks for local names only.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -57,7 +58,8 @@ impl Server {
         if !query.querier.is_enforced {
             return Some(Reach::All);
         }
-        // The engine logs an error for each signed query that it cannot answer, so an allowed name goes there only if it looks local.
+        // The engine logs an error for each signed query that it cannot answer, so an allowed name
+        // goes there only if it looks local.
         let is_external = own_match.is_none()
             && !looks_local(query, name)
             && self.access.lock().forwards(&query.querier, name);

@@ -1,5 +1,5 @@
-//! The DNS thread's I/O with upstream resolvers, as the [`Forwarder`](crate::dns::Forwarder) directs
-//! it.
+//! The DNS thread's I/O with upstream resolvers, as the [`Forwarder`](crate::dns::Forwarder)
+//! directs it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use crate::dns::message::Response;
 use crate::dns::upstream::UpstreamKey;
 
 impl Server {
-    /// The upstreams for a network that configures none. A query to a gateway goes to this host's DNS server at that address, if there is
-    /// one; all other queries go to the resolvers of `resolv.conf`.
+    /// The upstreams for a network that configures none. A query to a gateway goes to this host's
+    /// DNS server at that address, if there is one; all other queries go to the resolvers of
+    /// `resolv.conf`.
     pub(super) fn default_upstreams(
         &mut self,
         client: ClientKey,
@@ -29,8 +30,8 @@ impl Server {
         host_server.map(|server| server.upstreams(&resolvers)).unwrap_or(resolvers)
     }
 
-    /// The servers to which Docker Engine would forward a container's query in place of the host's. Those that only the container
-    /// reaches, or that are heddle itself, are left out.
+    /// The servers to which Docker Engine would forward a container's query in place of the host's.
+    /// Those that only the container reaches, or that are heddle itself, are left out.
     pub(super) fn container_upstreams(
         &self,
         query: &PendingRequest,
@@ -99,7 +100,8 @@ impl Server {
         messages.retain(|(upstream, address, message)| {
             self.sockets.send_over_udp((query_id, *upstream), *address, message, registry).is_err()
         });
-        // Failures are handled after all sends, because a failure can start the next upstream or end the query.
+        // Failures are handled after all sends, because a failure can start the next upstream or
+        // end the query.
         for (upstream, ..) in messages {
             self.fail_upstream((query_id, upstream));
         }
@@ -119,7 +121,8 @@ impl Server {
         self.handle_outcome(key, outcome);
     }
 
-    /// Sends the query to the upstream that failover has just added, unless it has already been sent there.
+    /// Sends the query to the upstream that failover has just added, unless it has already been
+    /// sent there.
     fn fail_over(&mut self, query_id: u64) {
         let last_upstream = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
         if last_upstream.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {

@@ -1,5 +1,6 @@
-//! Queries that wait after a start, because their names may be in records that have not arrived from another host yet. Any answer would
-//! deny that the name exists. A new container's queries wait for its identity, so that its first connection is not dropped for lack of it.
+//! Queries that wait after a start, because their names may be in records that have not arrived
+//! from another host yet. Any answer would deny that the name exists. A new container's queries
+//! wait for its identity, so that its first connection is not dropped for lack of it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,8 +23,9 @@ pub(super) struct HeldQueries {
 }
 
 impl Server {
-    /// Whether a query's name is unknown, but has the form of a name in a network whose records are awaited. Other names are forwarded
-    /// at once, so that external lookups do not depend on another host.
+    /// Whether a query's name is unknown, but has the form of a name in a network whose records are
+    /// awaited. Other names are forwarded at once, so that external lookups do not depend on
+    /// another host.
     pub(super) fn may_become_known(&self, scope: &[SegmentId], request: &Request) -> bool {
         let vnis = &self.held.incomplete_vnis;
         if vnis.is_empty() {
@@ -40,7 +42,8 @@ impl Server {
             && self.zones.find(scope, name).is_none()
     }
 
-    /// Whether a query has to wait for the identity of its container. If so, schedules the end of that wait.
+    /// Whether a query has to wait for the identity of its container. If so, schedules the end of
+    /// that wait.
     pub(super) fn awaits_identity(&mut self, query: &PendingRequest, now: Duration) -> bool {
         let remaining =
             query.querier.held_until.and_then(|until| until.checked_duration_since(Instant::now()));

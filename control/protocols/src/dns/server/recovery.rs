@@ -1,4 +1,5 @@
-//! Writes waiting queries to the [journal](crate::dns::journal), and answers those of the previous process.
+//! Writes waiting queries to the [journal](crate::dns::journal), and answers those of the previous
+//! process.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::dns::journal::{QueriedServer, Record};
 
 impl Server {
-    /// Records a query until all its clones are dropped. A TCP connection ends with the process, so its queries are not recorded.
+    /// Records a query until all its clones are dropped. A TCP connection ends with the process, so
+    /// its queries are not recorded.
     pub(super) fn record_waiting(&self, query: &PendingRequest) {
         query.journal_slot.get_or_init(|| self.journal.write(&self.to_record(query)?));
     }

@@ -10,7 +10,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Resolves a name, and summarises the response in one line: its code, the sorted answers, and the owner of its SOA record.
+/// Resolves a name, and summarises the response in one line: its code, the sorted answers, and the
+/// owner of its SOA record.
 fn resolve(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> String {
     let request = request(name, kind);
     let Some(response) = answer(zones, scope, &request.question, &mut || 7) else {

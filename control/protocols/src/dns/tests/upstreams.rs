@@ -15,7 +15,8 @@ use crate::dns::UpstreamOutcome::{Over, Simpler, Strange, Truncated, Useless};
 const ONE_SECOND: Duration = Duration::from_secs(1);
 const QUERY_NAME: &str = "a.example.";
 
-/// Test fixture: a forwarder with one query for [`QUERY_NAME`] in flight, submitted by client 1 at time zero.
+/// Test fixture: a forwarder with one query for [`QUERY_NAME`] in flight, submitted by client 1 at
+/// time zero.
 struct Lookup {
     forwarder: Forwarder<u32, u32>,
     upstream_count: u8,
@@ -30,14 +31,16 @@ impl Lookup {
         lookup
     }
 
-    /// Submits a query, using `client` as both the client key and the waiter. Each upstream gets a different transaction ID.
+    /// Submits a query, using `client` as both the client key and the waiter. Each upstream gets a
+    /// different transaction ID.
     fn submit(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
         let (key, request, mut ids) =
             (cache_key(name, self.upstream_count), request(name, RecordType::A), 1..);
         self.forwarder.ask(key, &request, (client, client), &mut || ids.next().unwrap(), self.now)
     }
 
-    /// Runs all timers up to `millis`, and returns the indices of the upstreams that the query is waiting for.
+    /// Runs all timers up to `millis`, and returns the indices of the upstreams that the query is
+    /// waiting for.
     fn awaited_upstreams(&mut self, millis: u64) -> Vec<usize> {
         self.now = Duration::from_millis(millis);
         while let Some(due) = self.forwarder.due().filter(|due| *due <= self.now) {
@@ -74,7 +77,8 @@ fn cache_key(name: &str, upstreams: u8) -> Key {
     Key::new(addresses.collect(), &request(name, RecordType::A))
 }
 
-/// Builds a response with EDNS and a TTL of 67 s. It has an address record if `code` is `NoError`, and otherwise an SOA record.
+/// Builds a response with EDNS and a TTL of 67 s. It has an address record if `code` is `NoError`,
+/// and otherwise an SOA record.
 fn response(query: Message, code: ResponseCode) -> Message {
     let (name, mut response) = (query.queries[0].name.clone(), query.into_response());
     (response.metadata.response_code, response.edns) = (code, Some(edns_record(false)));
@@ -119,8 +123,8 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
 
 #[test]
 fn cache_lifetime_is_the_record_ttl_but_shorter_for_a_fallback_upstream() {
-    // Each case has the responding upstream, whether the first upstream has failed, the response, and the expected cache lifetime in
-    // seconds.
+    // Each case has the responding upstream, whether the first upstream has failed, the response,
+    // and the expected cache lifetime in seconds.
     for case @ (upstream, has_failed, code, seconds) in [
         (0, false, NoError, 67),
         (0, false, NXDomain, 67),
@@ -158,7 +162,8 @@ fn truncated_response_is_retried_over_tcp() {
     assert!(matches!(lookup.forwarder.hear(1, 0, (&full_response, true), ONE_SECOND), Over(..)));
 }
 
-/// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures of the upstream.
+/// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures
+/// of the upstream.
 #[test]
 fn query_is_retried_without_edns_if_the_upstream_rejects_edns() {
     for code in [FormErr, NotImp] {

@@ -1,5 +1,6 @@
-//! Relays DNS queries ([`crate::dns`]) that are sent to a gateway address. UDP payloads go straight to the DNS thread, and responses go to
-//! the sender's MAC address. TCP is handled in [`dns_streams`](super::dns_streams).
+//! Relays DNS queries ([`crate::dns`]) that are sent to a gateway address. UDP payloads go straight
+//! to the DNS thread, and responses go to the sender's MAC address. TCP is handled in
+//! [`dns_streams`](super::dns_streams).
 
 use std::net::SocketAddr;
 
@@ -18,7 +19,8 @@ use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::udp;
 
 impl Network {
-    /// The client's and the gateway's socket addresses, if the frame is for port 53 of a gateway and the DNS server is enabled.
+    /// The client's and the gateway's socket addresses, if the frame is for port 53 of a gateway
+    /// and the DNS server is enabled.
     pub(super) fn dns_addresses(
         &self,
         info: &FrameInfo<'_>,

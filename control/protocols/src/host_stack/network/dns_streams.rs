@@ -21,8 +21,8 @@ use crate::dns::{FrameDecoder, framed};
 /// The limits on connections: per network, and per MAC address, since a client can have many IP
 /// addresses.
 const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { max_total: 128, max_per_client: 32 };
-/// The maximum number of unanswered queries per connection, at which reading pauses. It limits one client's connections to half of the ring
-/// to the DNS thread.
+/// The maximum number of unanswered queries per connection, at which reading pauses. It limits one
+/// client's connections to half of the ring to the DNS thread.
 const MAX_PIPELINED_QUERIES: usize = 16;
 /// Time allowed for the next complete query, or for progress in sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +103,8 @@ impl Streams {
         true
     }
 
-    /// Relays queries to the DNS thread, sends responses, and removes connections that have ended or timed out.
+    /// Relays queries to the DNS thread, sends responses, and removes connections that have ended
+    /// or timed out.
     pub(super) fn poll(
         &mut self,
         network: u64,

@@ -22,11 +22,13 @@ use crate::deadlines::Deadlines;
 use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
 use crate::host_stack::quota::HOST_STACK_LIMIT;
 
-/// The maximum number of concurrent health probes; further probes wait. The same limit applies separately to closing connections.
+/// The maximum number of concurrent health probes; further probes wait. The same limit applies
+/// separately to closing connections.
 const MAX_OPEN_PROBES: usize = 128;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. A backend may still have state for an earlier
-/// connection, so the count is prime: with any number of backends, each then sees every port before one repeats.
+/// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. A backend
+/// may still have state for an earlier connection, so the count is prime: with any number of
+/// backends, each then sees every port before one repeats.
 const SOURCE_PORT_COUNT: u16 = 4_093;
 /// The bytes of an HTTP response that are read: `HTTP/1.1 200`.
 const STATUS_LINE_LEN: usize = 12;
@@ -86,7 +88,8 @@ struct PuntLoad {
 }
 
 impl Network {
-    /// Takes over the health checks from the `previous` instance of this network, when it is reconfigured.
+    /// Takes over the health checks from the `previous` instance of this network, when it is
+    /// reconfigured.
     pub(in crate::host_stack) fn inherit_from(&mut self, previous: Self) {
         self.unique_id = previous.unique_id;
         // Discard the open probes, because their sockets belonged to the previous TCP/IP stack.
@@ -105,7 +108,8 @@ impl Network {
         let due_backends = probes.take_due_backends(time, &self.config.addresses);
         let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
-            // A UDP backend need not reply, so it must at least answer ARP or ND: do not prime the neighbour cache for it.
+            // A UDP backend need not reply, so it must at least answer ARP or ND: do not prime the
+            // neighbour cache for it.
             let mac = (target.rule.check != Check::Udp).then_some(target.mac);
             neighbor_hint((mac?, target.at.ip()), (self.config.mac, *local))
         };
@@ -194,7 +198,8 @@ impl Probes {
     ) {
         let (number, local) = backend;
         let IpStack { interface, sockets, .. } = stack;
-        // Source ports are used round-robin. By the time a port is reused, its previous probe has ended.
+        // Source ports are used round-robin. By the time a port is reused, its previous probe has
+        // ended.
         self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
         let port = SNAT_PORTS.start() + self.source_port_offset;
         let Some(CheckedBackend { target, .. }) = self.backends.get(&number) else { return };
@@ -281,8 +286,8 @@ impl Probe {
                 return Some(Err(CheckFailure::Refused));
             }
             let socket = sockets.get::<udp::Socket<'_>>(self.socket);
-            // Few UDP services reply to an empty datagram, so a timeout counts as success, unless address resolution failed and the
-            // datagram was never sent.
+            // Few UDP services reply to an empty datagram, so a timeout counts as success, unless
+            // address resolution failed and the datagram was never sent.
             let timeout_result =
                 if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
             return socket.can_recv().then_some(Ok(())).or(has_timed_out.then_some(timeout_result));
@@ -348,7 +353,8 @@ impl PuntLoad {
         Self { received, dropped }
     }
 
-    /// Whether enough packets were punted since `earlier_load` that the rate limits may have dropped a probe's reply.
+    /// Whether enough packets were punted since `earlier_load` that the rate limits may have
+    /// dropped a probe's reply.
     fn may_have_dropped_reply(self, earlier_load: Self, elapsed: Duration) -> bool {
         // Nine tenths of the workers' punt limit.
         let max_punts = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;

@@ -17,7 +17,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Opens a connection with a SYN, after advancing the clock a few milliseconds to stay within the rate limit.
+    /// Opens a connection with a SYN, after advancing the clock a few milliseconds to stay within
+    /// the rate limit.
     pub(super) fn open(rig: &mut Rig, ip_octet: u8, port: u16) -> Self {
         rig.now.0 += 2_000_000;
         let mut connection = Self { ip_octet, port, sequence: 100, ack_number: 0 };

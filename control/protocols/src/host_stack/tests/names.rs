@@ -56,7 +56,8 @@ fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     assert_eq!(rig.dns.questions.slots(), 1024);
 }
 
-/// Sends a DNS query over TCP from source port `port`, and returns the client as the DNS thread sees it.
+/// Sends a DNS query over TCP from source port `port`, and returns the client as the DNS thread
+/// sees it.
 fn query_over_tcp(rig: &mut Rig, port: u16) -> GatewayClient {
     Connection::open(rig, 2, port).send(rig, QUERY);
     rig.dns.questions.pop().unwrap().visitor

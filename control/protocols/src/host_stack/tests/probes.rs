@@ -51,7 +51,8 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     Some(frames::build(|frame| reply.write(frame, text.as_bytes())))
 }
 
-/// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its destination address.
+/// Runs health checks against a scripted backend. Returns each SYN's time and the last byte of its
+/// destination address.
 fn run_checks(rig: &mut Rig, backend: Backend, milliseconds: u64) -> Vec<(u64, u8)> {
     let mut syns = Vec::new();
     for now in 0..milliseconds {

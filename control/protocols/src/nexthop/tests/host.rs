@@ -10,11 +10,12 @@ use netdev::testing::TempNetns;
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;
 
-/// How long to wait for the kernel to resolve a neighbour. It probes managed entries every 5 s, whatever the device's
-/// `interval_probe_time_ms`.
+/// How long to wait for the kernel to resolve a neighbour. It probes managed entries every 5 s,
+/// whatever the device's `interval_probe_time_ms`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shortened neighbour timers, which are written to `/proc/sys/net/*/neigh/NAME` in the test namespace.
+/// Shortened neighbour timers, which are written to `/proc/sys/net/*/neigh/NAME` in the test
+/// namespace.
 const NEIGHBOR_TIMERS: [(&str, &str); 4] = [
     ("base_reachable_time_ms", "300"),
     ("delay_first_probe_time", "0"),
@@ -101,7 +102,8 @@ impl Lan {
         }
     }
 
-    /// Waits until each host resolves to the next hop whose MAC address ends in the given byte. `None` expects a fallback to the kernel.
+    /// Waits until each host resolves to the next hop whose MAC address ends in the given byte.
+    /// `None` expects a fallback to the kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
         self.expect_external(|external| {
             let next_hop_mac = |host| external.as_ref().ok()?.find(ip(host).into()).flatten();
@@ -248,7 +250,8 @@ fn managed_neighbour_entries_are_reused_after_a_restart() {
     lan.expect_via(1, &[2]);
     lan.expect_via(2, &[3]);
 
-    // Simulate a restart: drop the old monitor without closing it, which leaves its managed entries in place.
+    // Simulate a restart: drop the old monitor without closing it, which leaves its managed entries
+    // in place.
     lan.monitor = open_monitor(&lan.host, Vec::new());
     lan.routes.clear();
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());

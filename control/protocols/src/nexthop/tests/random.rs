@@ -134,7 +134,8 @@ proptest! {
             fresh_resolver.set(*id, *address);
         }
         let mut expected: BTreeMap<_, _> = fresh_resolver.tend(&mut kernel).unwrap().into_iter().collect();
-        // A fresh resolver reports a failed neighbour as pending, because it has not seen the failure.
+        // A fresh resolver reports a failed neighbour as pending, because it has not seen the
+        // failure.
         for (id, route) in &mut expected {
             if let (Err(NextHopError::Pending(address)), Some(Err(NextHopError::Silent(silent)))) =
                 (&*route, simulation.reported_routes.get(id)) && address == silent

@@ -43,7 +43,8 @@ impl Topology {
         for (end, side, address) in
             [(&lab.host, 1, lab.local_address()), (&lab.peer, 2, lab.peer_address())]
         {
-            // Disable duplicate address detection: the router cannot resolve neighbours while its link-local addresses are tentative.
+            // Disable duplicate address detection: the router cannot resolve neighbours while its
+            // link-local addresses are tentative.
             lab.transit.sysctl("ipv6/conf/default/accept_dad", "0");
             lab.transit.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
             end.ip(&format!("address add dev nic0 {address}/{prefix_len}; link set nic0 up"));

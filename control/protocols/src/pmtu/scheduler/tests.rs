@@ -34,7 +34,8 @@ impl Simulation {
         Self { scheduler, now, random: SmallRng::seed_from_u64(0) }
     }
 
-    /// Advances the clock and counts the probes. Every peer answers those of at most `path_mtu` bytes.
+    /// Advances the clock and counts the probes. Every peer answers those of at most `path_mtu`
+    /// bytes.
     fn run_for(&mut self, time: Duration, path_mtu: u16) -> usize {
         let (end, mut sent_count) = (self.now + time, 0);
         while let Some(due) = self.scheduler.next_deadline().filter(|due| *due <= end) {

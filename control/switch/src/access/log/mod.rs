@@ -1,7 +1,7 @@
 //! The connection log: turns the workers' events into entries with names and byte counts.
 //!
-//! A connection is *followed* from its event until conntrack has closed it. It gets an entry then, and one before if it lasts. It is
-//! named as soon as the containers at both ends are identified.
+//! A connection is *followed* from its event until conntrack has closed it. It gets an entry then,
+//! and one before if it lasts. It is named as soon as the containers at both ends are identified.
 
 mod naming;
 mod pass;
@@ -114,7 +114,8 @@ impl ConnectionLog {
         self.is_busy
     }
 
-    /// Logs an endpoint from now on, or notes its change. The writer is a new one if its policy has changed.
+    /// Logs an endpoint from now on, or notes its change. The writer is a new one if its policy has
+    /// changed.
     pub(super) fn writer(&mut self, model: &Model, endpoint: &Endpoint) -> Arc<LogWriter> {
         let name = &endpoint.spec.name;
         let policy = model.effective_policy(endpoint);
@@ -124,7 +125,8 @@ impl ConnectionLog {
         let writer = match current.filter(|source| source.policy == policy) {
             Some(source) => Arc::clone(&source.writer),
             None => {
-                // The IDs differ from those of earlier processes too, whose flows are still tracked.
+                // The IDs differ from those of earlier processes too, whose flows are still
+                // tracked.
                 self.last_writer_id = (self.last_writer_id + 1).max(to_ms(since_epoch()) << 16);
                 Arc::new(LogWriter::new(
                     self.last_writer_id,
@@ -146,7 +148,8 @@ impl ConnectionLog {
         }
     }
 
-    /// Processes the new events and the open connections. Before a change to the model `next`, it only names what is new.
+    /// Processes the new events and the open connections. Before a change to the model `next`, it
+    /// only names what is new.
     pub(super) fn read(
         &mut self,
         plane: &Plane,

@@ -1,4 +1,5 @@
-//! One pass over the followed connections: names them, reads their meters, and writes their entries.
+//! One pass over the followed connections: names them, reads their meters, and writes their
+//! entries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ pub(super) struct Pass<'a> {
 impl Pass<'_> {
     /// Updates a tracked connection. Returns whether it has ended.
     pub(super) fn poll(&mut self, flows: &Table, meter: Meter, followed: &mut Followed) -> bool {
-        // A meter that is lower has been reset for a new flow, whose event will have the final counts.
+        // A meter that is lower has been reset for a new flow, whose event will have the final
+        // counts.
         let bytes = flows.metered_bytes(meter);
         if bytes[0] >= followed.bytes[0] && bytes[1] >= followed.bytes[1] {
             followed.bytes = bytes;

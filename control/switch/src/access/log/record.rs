@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub struct Connection {
     /// When it began, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The endpoint that has logged it. A connection between two logged endpoints has an entry of each.
+    /// The endpoint that has logged it. A connection between two logged endpoints has an entry of
+    /// each.
     pub at: Arc<Attachment>,
     /// Its ends and its verdict.
     #[serde(flatten)]
@@ -125,7 +126,8 @@ pub enum Verdict {
     Denied,
     /// It has passed because the rules are only audited.
     WouldDeny,
-    /// Its verdict depends on a container that is not identified yet. Except in an audit, its packets are dropped until then.
+    /// Its verdict depends on a container that is not identified yet. Except in an audit, its
+    /// packets are dropped until then.
     Pending,
 }
 

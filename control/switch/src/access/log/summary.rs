@@ -1,4 +1,5 @@
-//! The totals of similar connections, for each endpoint that is or was logged. They outlast the entries of the log.
+//! The totals of similar connections, for each endpoint that is or was logged. They outlast the
+//! entries of the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -104,7 +105,8 @@ impl Totals {
             *counts.entry((new.relation.is_outgoing, new.relation.verdict)).or_default() +=
                 new.connections;
         }
-        // A scan or a series of denied names leaves room for the connections that rules are made from.
+        // A scan or a series of denied names leaves room for the connections that rules are made
+        // from.
         let limit = if new.relation.verdict == Verdict::Denied {
             MAX_ENDPOINT_ROWS / 2
         } else {

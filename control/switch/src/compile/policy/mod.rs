@@ -1,7 +1,7 @@
 //! Compiles access control lists (ACLs) and DSCP marking.
 //!
-//! A basic ACL is compiled again when an object that it names changes. The others are bound to new address sets after every change,
-//! which takes time in proportion to their networks' sizes.
+//! A basic ACL is compiled again when an object that it names changes. The others are bound to new
+//! address sets after every change, which takes time in proportion to their networks' sizes.
 
 mod rule;
 pub(crate) mod sets;
@@ -101,7 +101,8 @@ impl<'a> Compiler<'a> {
             self.model.network_policy(&network.spec.name).filter(|policy| policy.rules.is_some());
         let rules = policy.map(|policy| {
             let rules = rule::classify(old_rules.as_ref(), self.model, network, policy, false);
-            // Each endpoint with such conditions has its own. Without a project, these match no service.
+            // Each endpoint with such conditions has its own. Without a project, these match no
+            // service.
             let conditions = rule::conditions(&mut self.sets, network, policy, None);
             Arc::new(rules.bind(conditions, Binding::default()))
         });
@@ -210,7 +211,8 @@ mod tests {
         format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{extra_keys}\n")
     }
 
-    /// For the ACLs of endpoint `a` and the network: a pointer to the compiled rules, to detect rebuilds, and the last rule's destination.
+    /// For the ACLs of endpoint `a` and the network: a pointer to the compiled rules, to detect
+    /// rebuilds, and the last rule's destination.
     fn acl_snapshot(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
         let port_policy = tables.port(model.endpoints["a"].id).policy.clone();
         let endpoint = port_policy.and_then(|policy| policy.rules.clone());
@@ -254,7 +256,8 @@ mod tests {
                 assert_eq!(new_rules, old_rules, "unaffected rules are shared");
             }
             old_rules = new_rules;
-            // Endpoint `a` sends the same flow in each step, so the rule's hit counter must keep growing across recompilations.
+            // Endpoint `a` sends the same flow in each step, so the rule's hit counter must keep
+            // growing across recompilations.
             let policy = tables.port(model.endpoints["a"].id).policy.clone().unwrap();
             let rules = policy.rules.as_ref().unwrap();
             let socket = Socket { address: IpAddr::from([10, 0, 9, 66]).into(), port: 80 };

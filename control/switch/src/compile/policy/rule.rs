@@ -12,7 +12,8 @@ use pipelines::tables::policy::{Condition, Direction, Ranges, Rule, Rules};
 use super::sets::AddressSets;
 use super::zones::ranges_of;
 
-/// The classifier of a policy. It is `old` if that is the same, and otherwise continues its hit counts where it can.
+/// The classifier of a policy. It is `old` if that is the same, and otherwise continues its hit
+/// counts where it can.
 pub(super) fn classify(
     old: Option<&Arc<Rules>>,
     model: &Model,
@@ -95,7 +96,8 @@ fn fixed_addresses(
     }
 }
 
-/// The addresses of the endpoint, service or network with a name. There are none if it does not exist.
+/// The addresses of the endpoint, service or network with a name. There are none if it does not
+/// exist.
 fn object_addresses(model: &Model, network: &Network, name: &str) -> Ranges {
     if let Some(owner) = model.address_owner(network.id, &BackendTarget::Endpoint(name.to_owned()))
     {

@@ -114,8 +114,9 @@ impl<'m> AddressSets<'m> {
     }
 }
 
-/// Whether a rule applies to a service, given the answers for its backends. To allow it, all must be selected; to deny it, one.
-/// A new backend is taken to be like the others until it is identified, so that scaling interrupts no connection.
+/// Whether a rule applies to a service, given the answers for its backends. To allow it, all must
+/// be selected; to deny it, one. A new backend is taken to be like the others until it is
+/// identified, so that scaling interrupts no connection.
 fn service_answer(answers: BTreeSet<Option<bool>>, allows: bool) -> Option<bool> {
     match (answers.contains(&Some(true)), answers.contains(&Some(false))) {
         (true, true) => Some(!allows),
@@ -124,8 +125,9 @@ fn service_answer(answers: BTreeSet<Option<bool>>, allows: bool) -> Option<bool>
     }
 }
 
-/// The hosts' addresses that `members` can have when they arrive through a published port. One keeps its own only if it leaves by this
-/// network to its own host, and the kernel forwards it there, not the proxy.
+/// The hosts' addresses that `members` can have when they arrive through a published port. One
+/// keeps its own only if it leaves by this network to its own host, and the kernel forwards it
+/// there, not the proxy.
 fn masqueraded_addresses<'m>(
     model: &Model,
     paths: &PeerPaths,

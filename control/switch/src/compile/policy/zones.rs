@@ -8,10 +8,11 @@ use ipnet::IpNet;
 use model::Model;
 use pipelines::tables::policy::Ranges;
 
-/// The unicast addresses of the internet, with NAT64's prefix, which has only public ones (RFC 6052, 3.1).
+/// The unicast addresses of the internet, with NAT64's prefix, which has only public ones (RFC
+/// 6052, 3.1).
 const PUBLIC: [&str; 5] = ["0.0.0.0/1", "128.0.0.0/2", "192.0.0.0/3", "2000::/3", "64:ff9b::/96"];
-/// The parts of those that are not globally reachable (RFC 6890), and the tunnels that can lead to them. The prefixes for documentation
-/// stand for public addresses, and count as such.
+/// The parts of those that are not globally reachable (RFC 6890), and the tunnels that can lead to
+/// them. The prefixes for documentation stand for public addresses, and count as such.
 const NOT_PUBLIC: [&str; 11] = [
     "0.0.0.0/8",
     "10.0.0.0/8",

@@ -10,7 +10,8 @@ use crate::sa::static_keys::StaticSa;
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
-/// The configuration of a host with one peer on an encrypted network. `sas` lists its static SAs by direction and SPI.
+/// The configuration of a host with one peer on an encrypted network. `sas` lists its static SAs by
+/// direction and SPI.
 fn config(directory: &Path, sas: &[(&str, u32)]) -> Config {
     let mut text = String::from(
         "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\

@@ -173,8 +173,8 @@ fn assert_same_plan(plan: &Plan, full: &Plan) {
 }
 
 proptest! {
-    /// Incremental plans, plans that keep the remotes, and full plans reject the same changes and give the same results, including the
-    /// tables and DNS zones.
+    /// Incremental plans, plans that keep the remotes, and full plans reject the same changes and
+    /// give the same results, including the tables and DNS zones.
     #[test]
     fn incremental_plans_equal_full_plans(edits in prop::collection::vec(any_edit(), 1..40)) {
         let mut objects = Objects::new();
@@ -245,7 +245,8 @@ fn single_object_changes_are_planned_incrementally() {
     for (kind, old, new, change_count) in [
         (Kind::Peer, None, peer(1), 1),
         (Kind::Peer, None, peer(3), 1),
-        // Adding a peer's first remote endpoint also changes the peer, and moving a remote endpoint changes both peers.
+        // Adding a peer's first remote endpoint also changes the peer, and moving a remote endpoint
+        // changes both peers.
         (Kind::Remote, None, remote(1), 2),
         (Kind::Remote, remote(1), remote(3), 3),
         (Kind::Remote, remote(3), None, 2),

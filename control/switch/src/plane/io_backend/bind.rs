@@ -22,8 +22,9 @@ pub(super) struct QueueBinder<'a> {
 }
 
 impl QueueBinder<'_> {
-    /// Binds all queues and appends their sockets to `sockets`. Hardware uses the first mode in `bindings` that works; a virtual device
-    /// uses copy mode. Returns why zero-copy failed, if it was tried. If all modes fail, it returns the last error and leaves nothing open.
+    /// Binds all queues and appends their sockets to `sockets`. Hardware uses the first mode in
+    /// `bindings` that works; a virtual device uses copy mode. Returns why zero-copy failed, if it
+    /// was tried. If all modes fail, it returns the last error and leaves nothing open.
     pub(super) fn bind(
         &self,
         bindings: &[Binding],
@@ -75,7 +76,8 @@ impl QueueBinder<'_> {
         let open = &open;
         let result = (0..self.queue_count.max(1)).try_for_each(|number| {
             let settings = socket_settings(self.request, self.link, number, self.fill_depth);
-            // Borrow mutably to pass the socket to the namespace's thread: its rings are not `Sync`, so only `&mut` is `Send`.
+            // Borrow mutably to pass the socket to the namespace's thread: its rings are not
+            // `Sync`, so only `&mut` is `Send`.
             let first_socket = sockets.queues.get_mut(first_index);
             let bind = move || match &first_socket {
                 Some(sibling) => sibling.open_sibling(settings),
@@ -120,7 +122,8 @@ pub(super) fn socket_settings(
     af_xdp::Settings { port: request.port, queue, frames, peer }
 }
 
-/// Retries `open` while the queue is busy: the kernel releases it only some time after its socket was closed or its process killed.
+/// Retries `open` while the queue is busy: the kernel releases it only some time after its socket
+/// was closed or its process killed.
 fn retry_while_busy<T>(open: impl Fn() -> Result<T, af_xdp::Error>) -> Result<T, af_xdp::Error> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {

@@ -11,7 +11,8 @@ use super::stack::Unsupported;
 use crate::plane::private_netns::PortResourcesError;
 
 /// An error in opening an I/O backend. The messages give no advice, since that depends on the kind
-/// of port: see [`FrameMatch::fallback_advice`](crate::plane::frame_match::FrameMatch::fallback_advice).
+/// of port: see
+/// [`FrameMatch::fallback_advice`](crate::plane::frame_match::FrameMatch::fallback_advice).
 #[derive(Debug, Error)]
 pub enum IoBackendError {
     #[error(transparent)]
@@ -39,13 +40,15 @@ pub enum IoBackendError {
          address, and is shared with the host: AF_XDP cannot separate their frames"
     )]
     AnyMac(String),
-    /// A port of kind `device` is on a stacked device, so AF_XDP would have to take all frames of the lower devices.
+    /// A port of kind `device` is on a stacked device, so AF_XDP would have to take all frames of
+    /// the lower devices.
     #[error("`{0}` is stacked on other devices, whose frames AF_XDP cannot all take")]
     Stacked(String),
     /// Another port already uses AF_XDP on this device, which can have only one XDP program.
     #[error("another port uses AF_XDP on `{0}`")]
     Shared(String),
-    /// VLAN stripping cannot be disabled, so AF_XDP would see no tags and put frames in the wrong VLAN.
+    /// VLAN stripping cannot be disabled, so AF_XDP would see no tags and put frames in the wrong
+    /// VLAN.
     #[error(
         "`{0}` strips VLAN tags and does not allow turning that off, so AF_XDP cannot see them"
     )]
@@ -62,7 +65,8 @@ pub enum IoBackendError {
     NoJumboZeroCopy { device: String, mtu: u32 },
     #[error("MTU {mtu} of `{device}` needs multi-buffer AF_XDP, which this kernel lacks")]
     Mtu { device: String, mtu: u32 },
-    /// The route to this peer uses encapsulation, or another device than the underlay's, the only one on which AF_XDP transmits.
+    /// The route to this peer uses encapsulation, or another device than the underlay's, the only
+    /// one on which AF_XDP transmits.
     #[error("AF_XDP would not reach peer {0}")]
     UnreachablePeer(String),
 }

@@ -47,8 +47,8 @@ pub(in crate::plane) fn take_over(
     Ok(queues.map(|queues| OpenedBackend::from_sockets(request, queues, has_esp, reason)))
 }
 
-/// Adopts packet or UDP sockets from the descriptor store, in the order of their workers. `None` unless [`open`](super::open) would open
-/// the same ones.
+/// Adopts packet or UDP sockets from the descriptor store, in the order of their workers. `None`
+/// unless [`open`](super::open) would open the same ones.
 pub(in crate::plane) fn adopt_stored(
     request: &OpenRequest<'_>,
     mut files: Vec<OwnedFd>,
@@ -98,8 +98,8 @@ fn take_over_xdp(
     Ok(Some(sockets.into_placements(request.workers.len(), backends, why)))
 }
 
-/// Rebuilds the inherited sockets, which each worker lists in the order of [`Sockets::into_placements`]. `None` if a socket is missing or
-/// left over.
+/// Rebuilds the inherited sockets, which each worker lists in the order of
+/// [`Sockets::into_placements`]. `None` if a socket is missing or left over.
 fn restore_sockets(
     request: &OpenRequest<'_>,
     stack: &DeviceStack,
@@ -142,7 +142,8 @@ fn restore_sockets(
     Ok(is_complete.then_some(sockets))
 }
 
-/// The reason to report for keeping the inherited AF_XDP queues; `None` if the port must use kernel sockets instead.
+/// The reason to report for keeping the inherited AF_XDP queues; `None` if the port must use kernel
+/// sockets instead.
 fn reason_to_keep(
     request: &OpenRequest<'_>,
     queues: &[AfXdp],
@@ -195,8 +196,9 @@ impl IoBackend {
     }
 }
 
-/// Rebuilds each worker's queue from the descriptors of each receiver; `None` if one is missing. Versions before 0.4.0 have a packet
-/// socket per worker on a veth too. All of those are kept, because closing one would lose its packets.
+/// Rebuilds each worker's queue from the descriptors of each receiver; `None` if one is missing.
+/// Versions before 0.4.0 have a packet socket per worker on a veth too. All of those are kept,
+/// because closing one would lose its packets.
 fn restore_queues(
     request: &OpenRequest<'_>,
     receivers: impl Iterator<Item = Vec<OwnedFd>>,
@@ -232,7 +234,8 @@ fn restore_udp_queue(
 
 fn restore_packet_socket(request: &OpenRequest<'_>, files: Vec<OwnedFd>) -> Option<Socket> {
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
-    // Attaching the socket filter does not affect the old process: it passes every frame while the device has no offloaded flows.
+    // Attaching the socket filter does not affect the old process: it passes every frame while the
+    // device has no offloaded flows.
     if let Some(filter) = offload_filter(request) {
         af_packet::socket::replace_filter(&socket, frames_to_receive(request), filter).ok()?;
     }

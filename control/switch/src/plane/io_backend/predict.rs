@@ -1,5 +1,5 @@
-//! Predicts which I/O backend [`open`](super::open) would choose. It neither attaches a program nor binds a socket, which can reset the
-//! link.
+//! Predicts which I/O backend [`open`](super::open) would choose. It neither attaches a program nor
+//! binds a socket, which can reset the link.
 
 use ::netdev::netlink::{Link, netdev};
 

@@ -22,15 +22,17 @@ pub(super) struct Sockets {
     /// One packet socket per worker for transmitting, if the queues are on lower devices: the
     /// kernel then picks the bond member and adds the VLAN tag.
     pub(super) tx_sockets: Vec<af_packet::Queue>,
-    /// A packet socket for broadcast and multicast frames on a parent device, which the XDP program passes to the kernel.
+    /// A packet socket for broadcast and multicast frames on a parent device, which the XDP program
+    /// passes to the kernel.
     pub(super) multicast_socket: Option<af_packet::Queue>,
-    /// Each worker's queue for unencrypted VXLAN, if the XDP program redirects only ESP and leaves VXLAN to the kernel's VXLAN device,
-    /// where it can be offloaded.
+    /// Each worker's queue for unencrypted VXLAN, if the XDP program redirects only ESP and leaves
+    /// VXLAN to the kernel's VXLAN device, where it can be offloaded.
     pub(super) vxlan_queues: Vec<Box<dyn Port>>,
 }
 
-/// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the TX queue
-/// with the same number as its RX queue, so each worker's first queue must exist in both directions.
+/// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the TX
+/// queue with the same number as its RX queue, so each worker's first queue must exist in both
+/// directions.
 pub(super) fn duplex_worker_count(queues: Queues, workers: usize) -> usize {
     (queues.receive.min(queues.send) as usize).min(workers).max(1)
 }
@@ -47,8 +49,8 @@ impl Sockets {
         }
     }
 
-    /// Combines each worker's sockets into one port queue. If a worker has no sockets, its queue of the VXLAN slow-path TAP is closed, so
-    /// that the kernel stops using it.
+    /// Combines each worker's sockets into one port queue. If a worker has no sockets, its queue of
+    /// the VXLAN slow-path TAP is closed, so that the kernel stops using it.
     pub(super) fn into_placements(
         self,
         workers: usize,

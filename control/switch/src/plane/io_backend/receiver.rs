@@ -18,7 +18,8 @@ use crate::plane::frame_match::FrameMatch;
 /// A device that receives by AF_XDP.
 #[derive(Debug)]
 pub struct Receiver {
-    /// The device that the sockets are bound to (the port's own or a lower device), with its attributes at the time of binding.
+    /// The device that the sockets are bound to (the port's own or a lower device), with its
+    /// attributes at the time of binding.
     pub(super) link: Link,
     /// The VLAN tag of the port's frames on this device.
     vlan: Option<Vid>,
@@ -37,7 +38,8 @@ impl Receiver {
         Self { link, vlan, queue_counts, multi_buffer: false, fallback_reason: None, passes_vxlan }
     }
 
-    /// Builds the AF_XDP backend from one or more sockets. During a hot restart, the XDP program is adopted later.
+    /// Builds the AF_XDP backend from one or more sockets. During a hot restart, the XDP program is
+    /// adopted later.
     pub(super) fn into_backend(
         self,
         sockets: &[AfXdp],
@@ -78,7 +80,8 @@ impl Receiver {
             && !self.is_outdated_by(link.mtu)
     }
 
-    /// Whether the sockets must be reopened for a new MTU, because it needs multi-buffer support or may allow a faster XDP mode.
+    /// Whether the sockets must be reopened for a new MTU, because it needs multi-buffer support or
+    /// may allow a faster XDP mode.
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
         let needs_multi_buffer = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
         needs_multi_buffer || (self.fallback_reason.is_some() && mtu < self.link.mtu)

@@ -1,14 +1,16 @@
-//! Finds the lower devices of a bond, bridge or VLAN device, to which its XDP programs and AF_XDP sockets must be attached.
+//! Finds the lower devices of a bond, bridge or VLAN device, to which its XDP programs and AF_XDP
+//! sockets must be attached.
 //!
-//! An AF_XDP socket accepts only frames of the device that it is bound to. On a bond a program runs in the members' drivers, and on a
-//! bridge or a VLAN device it runs after the lower device has merged frames. So sockets are bound to the lower devices, where that covers
-//! all traffic.
+//! An AF_XDP socket accepts only frames of the device that it is bound to. On a bond a program runs
+//! in the members' drivers, and on a bridge or a VLAN device it runs after the lower device has
+//! merged frames. So sockets are bound to the lower devices, where that covers all traffic.
 
 use dataplane::wire::vlan::Vid;
 use netdev::netlink::Link;
 use thiserror::Error;
 
-/// The devices on which a port's frames first arrive: its own device, or the lowest devices below it.
+/// The devices on which a port's frames first arrive: its own device, or the lowest devices below
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::plane) struct DeviceStack {
     /// The devices that get an XDP program, ordered by ifindex. Never empty.
@@ -27,13 +29,15 @@ pub enum Unsupported {
     /// A bond without members.
     #[error("`{0}` has no lower device in this namespace")]
     NoLower(String),
-    /// The bridge has more than one port. Frames could arrive on any port, including one that spanning tree blocks.
+    /// The bridge has more than one port. Frames could arrive on any port, including one that
+    /// spanning tree blocks.
     #[error("`{0}` is a bridge with {1} ports, and AF_XDP serves a bridge with one port only")]
     BridgePorts(String, usize),
     /// The bridge has VLAN filtering enabled, which AF_XDP on its port would bypass.
     #[error("`{0}` is a bridge with VLAN filtering, which AF_XDP would bypass")]
     VlanFiltering(String),
-    /// The device has nested or 802.1ad VLAN tags, but the XDP program can remove only a single 802.1Q tag.
+    /// The device has nested or 802.1ad VLAN tags, but the XDP program can remove only a single
+    /// 802.1Q tag.
     #[error("`{0}` is an 802.1ad or a stacked VLAN, which AF_XDP does not serve")]
     StackedVlan(String),
     /// Any other virtual device.
@@ -46,7 +50,8 @@ impl DeviceStack {
     pub(super) fn resolve(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let mut devices = Vec::new();
         let mut vlan = None;
-        // This traversal terminates, because the kernel does not allow cycles among stacked devices.
+        // This traversal terminates, because the kernel does not allow cycles among stacked
+        // devices.
         let mut pending_links = vec![link];
         while let Some(device) = pending_links.pop() {
             let lower_links = lower_devices(device, links)?;
@@ -81,7 +86,8 @@ fn lower_devices<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Un
         Some("bridge") => members,
         Some("vlan") if link.vlan.is_none() => return Err(Unsupported::StackedVlan(name)),
         Some("vlan") => links.iter().filter(|other| Some(other.index) == link.lower).collect(),
-        // A master device without a link kind is a virtio or Hyper-V failover device on top of an SR-IOV virtual function.
+        // A master device without a link kind is a virtio or Hyper-V failover device on top of an
+        // SR-IOV virtual function.
         kind => return Err(Unsupported::Kind(name, kind.unwrap_or("failover").to_owned())),
     };
     if lower_links.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower_links) }

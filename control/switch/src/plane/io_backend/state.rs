@@ -86,10 +86,12 @@ pub enum BackendReason {
     /// Direct server return for published ports requires AF_XDP.
     #[display(" (required for direct return)")]
     Published,
-    /// The networks accept any MAC address, but the XDP program needs a fixed list of addresses to redirect.
+    /// The networks accept any MAC address, but the XDP program needs a fixed list of addresses to
+    /// redirect.
     #[display(" (auto: its networks allow any MAC address, or have too many)")]
     AnyMac,
-    /// The parent device has flow offload, whose tc program would not see the frames that AF_XDP redirects.
+    /// The parent device has flow offload, whose tc program would not see the frames that AF_XDP
+    /// redirects.
     #[display(" (auto: the flows of its veths are offloaded)")]
     Offload,
 }
@@ -114,7 +116,8 @@ impl IoBackend {
         why
     }
 
-    /// For each device's [backend](Self::device_backends), why the hardware does not use a faster XDP mode.
+    /// For each device's [backend](Self::device_backends), why the hardware does not use a faster
+    /// XDP mode.
     pub(in crate::plane) fn fallback_reasons(&self) -> Vec<Option<String>> {
         let fallback_reason = |part: &Self| match (part, part.reason()) {
             (Self::Xdp { receiver, .. }, _) => receiver.fallback_reason.clone(),
@@ -159,7 +162,8 @@ impl IoBackend {
     pub(in crate::plane) fn stop(self, netns: Option<&Netns>) -> Result<(), IoBackendError> {
         match (self, netns) {
             (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
-                // Detach the program before restoring offloads: drivers refuse LRO while an XDP program is attached.
+                // Detach the program before restoring offloads: drivers refuse LRO while an XDP
+                // program is attached.
                 let result = program.map_or(Ok(()), |(program, _)| program.detach());
                 off.iter().for_each(DisabledOffloads::restore);
                 result
@@ -218,7 +222,8 @@ impl IoBackend {
                 });
                 (!is_current).then_some("its lower devices have changed")
             }
-            // If AF_XDP failed earlier and the MTU has shrunk, reopen the port: native XDP and zero-copy may now be available.
+            // If AF_XDP failed earlier and the MTU has shrunk, reopen the port: native XDP and
+            // zero-copy may now be available.
             sockets => (matches!(sockets.reason(), BackendReason::NoXdp(_))
                 && now.mtu < before.mtu)
                 .then_some(MTU_REASON),

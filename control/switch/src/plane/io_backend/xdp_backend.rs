@@ -36,8 +36,8 @@ pub(in crate::plane) fn open_xdp(
         FrameMatch::Macs { .. } => {
             sockets.multicast_socket = packet_queues(request, Frames::Groups, 1)?.pop()
         }
-        // Open the kernel VXLAN device, so that the XDP program can pass VXLAN packets to it. Skip this with direct server return, because
-        // AF_XDP must then also transmit other UDP packets.
+        // Open the kernel VXLAN device, so that the XDP program can pass VXLAN packets to it. Skip
+        // this with direct server return, because AF_XDP must then also transmit other UDP packets.
         FrameMatch::Tunnels(_, tunnels)
             if why == BackendReason::Hardware && !tunnels.direct_return =>
         {
@@ -73,8 +73,8 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
     }
 }
 
-/// The devices that receive a port's frames. Fails, without changing any device, if AF_XDP is impossible because a device is in use or has
-/// offloads that cannot be turned off.
+/// The devices that receive a port's frames. Fails, without changing any device, if AF_XDP is
+/// impossible because a device is in use or has offloads that cannot be turned off.
 pub(in crate::plane) fn receiving_stack(
     request: &OpenRequest<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
@@ -94,14 +94,16 @@ pub(in crate::plane) fn receiving_stack(
     }
 }
 
-/// Resolves the lower devices of `link` among `links`, and checks that they suit AF_XDP. They must be in the calling thread's namespace.
+/// Resolves the lower devices of `link` among `links`, and checks that they suit AF_XDP. They must
+/// be in the calling thread's namespace.
 pub(super) fn usable_stack(
     link: &Link,
     links: &[Link],
     frame_match: &FrameMatch<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
     let stack = DeviceStack::resolve(link, links)?;
-    // Refuse to match all frames on lower devices, because that would also redirect LACP and the frames of other VLANs.
+    // Refuse to match all frames on lower devices, because that would also redirect LACP and the
+    // frames of other VLANs.
     if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All(_)) {
         return Err(IoBackendError::Stacked(link.name.clone()));
     }
@@ -114,7 +116,8 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     if offloads::find_fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
-    // Reject fixed LRO or hardware GRO even if only tunnels are redirected: attaching in skb mode would cause a kernel warning.
+    // Reject fixed LRO or hardware GRO even if only tunnels are redirected: attaching in skb mode
+    // would cause a kernel warning.
     let fixed_feature = offloads::find_fixed_on(link, &MERGING)?;
     fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
@@ -126,7 +129,8 @@ fn serving_worker_count(
 ) -> Result<usize, IoBackendError> {
     let is_hardware = link.kind.is_none();
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
-    // If sysfs does not give the number of TX queues, assume one: only the first queue is certain to exist.
+    // If sysfs does not give the number of TX queues, assume one: only the first queue is certain
+    // to exist.
     let tx_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
     Ok(duplex_worker_count(Queues { send: tx_count, ..queue_counts }, request.workers.len()))
 }

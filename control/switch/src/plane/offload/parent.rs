@@ -1,5 +1,6 @@
-//! Attaches flow offload's tc programs to parent devices. These devices belong to the host, so heddle records its changes in marker files
-//! next to the BPF pins, which lets a later process undo them.
+//! Attaches flow offload's tc programs to parent devices. These devices belong to the host, so
+//! heddle records its changes in marker files next to the BPF pins, which lets a later process undo
+//! them.
 
 use std::fs;
 
@@ -11,8 +12,9 @@ use netdev::netlink::{Link, Netlink};
 use super::{AttachError, OffloadContext};
 use crate::plane::OffloadPrograms;
 
-/// The marker file of a parent on which heddle has set `IFF_PROMISC`. A socket's promiscuous membership would end with the process, and the
-/// NIC would then drop the frames of offloaded flows.
+/// The marker file of a parent on which heddle has set `IFF_PROMISC`. A socket's promiscuous
+/// membership would end with the process, and the NIC would then drop the frames of offloaded
+/// flows.
 const PROMISCUOUS_MARKER: &str = "promiscuous";
 /// The marker file of a device to which the tc program for parents is attached.
 const PARENT_MARKER: &str = "parent";
@@ -47,8 +49,9 @@ pub(super) fn attach_parent(
     Ok(Some(device))
 }
 
-/// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining devices,
-/// it removes only the tc programs with which release 713f164 bypassed the host's IP stack.
+/// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining
+/// devices, it removes only the tc programs with which release 713f164 bypassed the host's IP
+/// stack.
 pub(in crate::plane) fn release_old_parents(offload: &OffloadPrograms, parents: &[u32]) {
     let entries = fs::read_dir(offload.record_dir()).into_iter().flatten().flatten();
     let records =

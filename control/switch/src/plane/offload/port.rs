@@ -19,8 +19,9 @@ use crate::plane::port_spec::PortSpec;
 
 #[derive(Debug, Default)]
 pub(in crate::plane) struct PortOffload {
-    /// The port's [open count](Port::open_generation) when the tc program was attached, and the device that has the program. The device is `None` if
-    /// attaching failed, or if an underlay has no VXLAN device.
+    /// The port's [open count](Port::open_generation) when the tc program was attached, and the
+    /// device that has the program. The device is `None` if attaching failed, or if an underlay has
+    /// no VXLAN device.
     attachment: Option<(u32, Option<DeviceId>)>,
     /// Counts offloaded packets. It is also in [`Port::counters`].
     counters: Option<Arc<PortCounters>>,
@@ -51,7 +52,8 @@ pub(super) fn tc_hook(port: &Port) -> Option<Hook> {
     }
 }
 
-/// Whether the port is an underlay that can use a kernel VXLAN device: it uses UDP sockets, or `auto` chose AF_XDP for tunnels only.
+/// Whether the port is an underlay that can use a kernel VXLAN device: it uses UDP sockets, or
+/// `auto` chose AF_XDP for tunnels only.
 pub(super) fn can_have_vxlan_device(port: &Port) -> bool {
     port.spec.tunnels().zip(port.backend()).is_some_and(|(tunnels, backend)| {
         backend.has_kernel_vxlan()
@@ -59,7 +61,8 @@ pub(super) fn can_have_vxlan_device(port: &Port) -> bool {
     })
 }
 
-/// Attaches the tc program, unless that was done since the port was last opened. Returns the device if the program is attached.
+/// Attaches the tc program, unless that was done since the port was last opened. Returns the device
+/// if the program is attached.
 pub(super) fn attach(
     context: &OffloadContext<'_>,
     port: &mut Port,
@@ -94,7 +97,8 @@ pub(super) fn inherited_veth(tables: &Tables, port: &Port) -> Option<offload::De
     })
 }
 
-/// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or it is a parent whose MTU is too small.
+/// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or it is a
+/// parent whose MTU is too small.
 fn needs_workers(port: &Port) -> bool {
     port.mirror.is_some()
         || match &port.owner {

@@ -26,7 +26,8 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<u32
         outer_link.map(|link| host.delete(link.index)).transpose()?;
         inner_link.map(|link| private.delete(link.index)).transpose()?;
         host.add_veth(&name, &name, 1, Some(netns))?;
-        // Disable IPv6, since the host needs no address on this device. The sysctl is missing in a kernel without IPv6.
+        // Disable IPv6, since the host needs no address on this device. The sysctl is missing in a
+        // kernel without IPv6.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     }
     let set_up_end = |netlink: &mut Netlink, hook| {

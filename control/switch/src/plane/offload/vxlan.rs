@@ -1,8 +1,9 @@
-//! The kernel VXLAN device through which offloaded flows reach peers. It is in heddle's namespace, its UDP socket is in the host's, and it
-//! stays if heddle dies.
+//! The kernel VXLAN device through which offloaded flows reach peers. It is in heddle's namespace,
+//! its UDP socket is in the host's, and it stays if heddle dies.
 //!
-//! The kernel applies GRO to VXLAN packets only on a UDP port that such a device owns. So the device replaces the underlay's sockets on
-//! that port, and its tc program passes packets without an offloaded flow to a TAP.
+//! The kernel applies GRO to VXLAN packets only on a UDP port that such a device owns. So the
+//! device replaces the underlay's sockets on that port, and its tc program passes packets without
+//! an offloaded flow to a TAP.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,11 +23,13 @@ use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
 
 const MISS_TAP_NAME: &str = "vxlan-misses";
-/// The length of the slow-path TAP's queues, in packets. It roughly matches what an underlay's UDP socket can buffer.
+/// The length of the slow-path TAP's queues, in packets. It roughly matches what an underlay's UDP
+/// socket can buffer.
 const QUEUE_LENGTH: u32 = 8192;
 
-/// Whether the VXLAN device is needed, because an endpoint's flows to peers could be offloaded. False with direct server return, where the
-/// device would cause packet loss whenever the underlay switches to or from AF_XDP.
+/// Whether the VXLAN device is needed, because an endpoint's flows to peers could be offloaded.
+/// False with direct server return, where the device would cause packet loss whenever the underlay
+/// switches to or from AF_XDP.
 pub(super) fn needs_device(model: &Model) -> bool {
     let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
@@ -46,7 +49,8 @@ pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
     find_link().is_some()
 }
 
-/// Creates or adopts the VXLAN device, and returns the queues of its slow-path TAP. If it returns `None`, sockets can bind the UDP port.
+/// Creates or adopts the VXLAN device, and returns the queues of its slow-path TAP. If it returns
+/// `None`, sockets can bind the UDP port.
 pub(in crate::plane) fn open(
     resources: &PortResources,
     local: SocketAddr,

@@ -20,7 +20,8 @@ pub(super) struct DeviceCheck<'a> {
 }
 
 impl DeviceCheck<'_> {
-    /// The reason to close the port; `None` if its device is still usable. Also refreshes the link attributes stored in `device`.
+    /// The reason to close the port; `None` if its device is still usable. Also refreshes the link
+    /// attributes stored in `device`.
     pub(super) fn close_reason(
         &self,
         device: &mut Device,
@@ -45,8 +46,9 @@ impl DeviceCheck<'_> {
         fault.map(str::to_owned).or_else(|| self.address_problem())
     }
 
-    /// Whether the device's queue count has changed since its AF_XDP sockets were bound. Hardware is polled, as it sends no netlink event
-    /// for that. heddle's veths, of which there may be hundreds, are checked only after an event.
+    /// Whether the device's queue count has changed since its AF_XDP sockets were bound. Hardware
+    /// is polled, as it sends no netlink event for that. heddle's veths, of which there may be
+    /// hundreds, are checked only after an event.
     pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
         let Device::Driven { link, drive, .. } = device else { return false };
         let may_have_changed =
@@ -64,13 +66,15 @@ impl DeviceCheck<'_> {
         tunnels.is_some_and(|tunnels| !vxlan::has_vxlan_device(netns, tunnels.port))
     }
 
-    /// Checks that the underlay's address still exists. It may be on any device, so every link event of the host triggers this check.
+    /// Checks that the underlay's address still exists. It may be on any device, so every link
+    /// event of the host triggers this check.
     fn address_problem(&self) -> Option<String> {
         let tunnels = self.spec.tunnels().filter(|_| !self.events.host_netns.is_empty())?;
         tunnels.missing_address().map(|missing| missing.to_string())
     }
 
-    /// Queries a link after a netlink event, and returns why its port must be reopened. A failed query is repeated after the next event.
+    /// Queries a link after a netlink event, and returns why its port must be reopened. A failed
+    /// query is repeated after the next event.
     fn link_problem(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
         let host_device = self.spec.host_device();
         let events = match host_device {
@@ -78,7 +82,8 @@ impl DeviceCheck<'_> {
             None if self.spec.is_guest() => &self.events.host_netns,
             None => &self.events.private_netns,
         };
-        // Recheck a bond or bridge after an event on any link, since that link may have become one of its members.
+        // Recheck a bond or bridge after an event on any link, since that link may have become one
+        // of its members.
         let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();
         if !is_stacked && !events.concern(link.index) {
             return None;

@@ -20,7 +20,8 @@ use crate::plane::takeover::InheritedState;
 use crate::plane::{Plane, carrier};
 
 impl Port {
-    /// Opens the device and attaches its queues. If the device fails, the port records why and waits.
+    /// Opens the device and attaches its queues. If the device fails, the port records why and
+    /// waits.
     pub(in crate::plane) fn open(&mut self, plane: &Plane) -> Result<(), WorkerError> {
         // Release a previous process's XDP program, so that the new backend can adopt it.
         let had_program = match &mut self.device {
@@ -43,7 +44,8 @@ impl Port {
             }
             Err(PortError::Worker(error @ WorkerError::Ended(_))) => return Err(error),
             Err(error) => {
-                // Detach the port from all workers, since some may have received their queue before the failure.
+                // Detach the port from all workers, since some may have received their queue before
+                // the failure.
                 plane.workers.detach(self.id())?;
                 error.into_waiting(self.spec.netns())
             }
@@ -52,7 +54,8 @@ impl Port {
             self.claim_inherited_queues(plane);
         }
         if had_program && let Ok(pins) = plane.resources.pins() {
-            // Clean up unused BPF pins: the port may now have another device, or a backend without XDP.
+            // Clean up unused BPF pins: the port may now have another device, or a backend without
+            // XDP.
             log_detach_error(self.name(), pins.sweep());
         }
         self.refresh(plane)
@@ -106,7 +109,8 @@ impl Port {
             && old.config == new.config
             && self.open_generation().is_some()
         {
-            // A container engine has only moved the device to another namespace. Open queues keep working, so there is nothing to do.
+            // A container engine has only moved the device to another namespace. Open queues keep
+            // working, so there is nothing to do.
             return Ok(());
         }
         if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
@@ -160,8 +164,8 @@ impl Port {
         current_netns.is_some() && is_due
     }
 
-    /// Binds sockets to the device's current queues. The XDP program stays attached meanwhile: detaching
-    /// it resets the link of many NICs, and the host would reset published connections.
+    /// Binds sockets to the device's current queues. The XDP program stays attached meanwhile:
+    /// detaching it resets the link of many NICs, and the host would reset published connections.
     pub(in crate::plane) fn rebind(
         &mut self,
         plane: &Plane,
@@ -191,8 +195,8 @@ impl Port {
         Ok(())
     }
 
-    /// Completes a hot restart after the old process has exited: adopts the XDP program, and applies any
-    /// change of the spec.
+    /// Completes a hot restart after the old process has exited: adopts the XDP program, and
+    /// applies any change of the spec.
     pub(in crate::plane) fn finish_takeover(
         &mut self,
         plane: &Plane,
@@ -263,7 +267,8 @@ impl Port {
         log_detach_error(self.name(), backend.stop(netns.as_ref()));
     }
 
-    /// Closes a port that has lost its device. Open queues would keep the device's network namespace alive.
+    /// Closes a port that has lost its device. Open queues would keep the device's network
+    /// namespace alive.
     fn close(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
         self.release_queues(plane, reason)?;
         plane.mac_table.schedule_flush(self.id());
@@ -314,8 +319,8 @@ impl Port {
     }
 }
 
-/// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a parent has got its first veth endpoint, or an underlay that
-/// passes VXLAN to the kernel now needs direct server return.
+/// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a parent has got its first
+/// veth endpoint, or an underlay that passes VXLAN to the kernel now needs direct server return.
 fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
     let has_veths = |spec: &PortSpec| {
         matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))

@@ -17,8 +17,8 @@ type BoxedQueue = Box<dyn dataplane::port::Port>;
 pub(super) struct RateLimits(Option<Arc<limited::Limits>>);
 
 impl RateLimits {
-    /// Applies the endpoint's current rate limits. Returns true if it had none before, in which case open queues need a
-    /// [limiter](Self::limiter).
+    /// Applies the endpoint's current rate limits. Returns true if it had none before, in which
+    /// case open queues need a [limiter](Self::limiter).
     pub(super) fn update(&mut self, owner: &Owner) -> bool {
         let Owner::Endpoint(endpoint) = owner else { return false };
         let Limits { egress, ingress, .. } = endpoint.spec.limits;
@@ -27,7 +27,8 @@ impl RateLimits {
             self.0 = Some(Arc::default());
         }
         if let Some(limits) = &self.0 {
-            // Directions are reversed here: the endpoint's egress limit applies to what heddle receives from its device.
+            // Directions are reversed here: the endpoint's egress limit applies to what heddle
+            // receives from its device.
             limits.received.set(egress.in_bytes());
             limits.transmitted.set(ingress.in_bytes());
         }

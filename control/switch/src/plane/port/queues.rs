@@ -49,8 +49,9 @@ impl<'a> PortQueues<'a> {
         OpenRequest::new(self.plane, self.port.id(), &self.port.spec, netns, link, frame_match)
     }
 
-    /// Attaches the port to every worker, with its rate limits and mirror. Each placement gives the worker a queue, or names another worker
-    /// to hand packets to. After an error, some workers may have their queue.
+    /// Attaches the port to every worker, with its rate limits and mirror. Each placement gives the
+    /// worker a queue, or names another worker to hand packets to. After an error, some workers may
+    /// have their queue.
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         let mut result = Ok(());

@@ -1,7 +1,9 @@
-//! Keeps a port's queues in systemd's descriptor store, and adopts them from there after a crash or a restart.
+//! Keeps a port's queues in systemd's descriptor store, and adopts them from there after a crash or
+//! a restart.
 //!
-//! Queues are stored once their device is fully configured, under a key that covers that configuration. So a start that finds the key
-//! does not touch the device, which saves most of its time. AF_XDP sockets are not stored, because their memory ends with the process.
+//! Queues are stored once their device is fully configured, under a key that covers that
+//! configuration. So a start that finds the key does not touch the device, which saves most of its
+//! time. AF_XDP sockets are not stored, because their memory ends with the process.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;
@@ -23,7 +25,8 @@ use crate::plane::offload::vxlan::has_vxlan_device;
 use crate::plane::port_spec::PortSpec;
 use crate::plane::{Plane, io_backend, tap};
 
-/// How long systemd may take to close a descriptor that was removed from its store. It does not report when it has.
+/// How long systemd may take to close a descriptor that was removed from its store. It does not
+/// report when it has.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -45,20 +48,23 @@ impl Port {
         }
     }
 
-    /// Removes the port's queues from the store. Call it before they or the device's configuration change.
+    /// Removes the port's queues from the store. Call it before they or the device's configuration
+    /// change.
     pub(super) fn unstore_queues(&mut self, plane: &Plane) {
         if let Some(key) = self.store_key.take() {
             plane.resources.store.remove(&key);
         }
     }
 
-    /// Keeps the store's copy of the queues that the port has got from the old process of a hot restart.
+    /// Keeps the store's copy of the queues that the port has got from the old process of a hot
+    /// restart.
     pub(super) fn claim_inherited_queues(&mut self, plane: &Plane) {
         let key = self.key_of_open_queues(plane);
         self.store_key = key.filter(|key| plane.resources.store.claim(key).is_some());
     }
 
-    /// Opens the port from the queues that an earlier process has stored. If it returns `None`, the device can be opened anew.
+    /// Opens the port from the queues that an earlier process has stored. If it returns `None`, the
+    /// device can be opened anew.
     pub(super) fn adopt_stored_queues(&mut self, plane: &Plane) -> Option<Device> {
         let device = self.claim_and_attach(plane);
         if device.is_none() {
@@ -103,7 +109,8 @@ impl Port {
     }
 }
 
-/// The key of a port's queues, for a device in `netns`; `None` if the store would not outlive the process.
+/// The key of a port's queues, for a device in `netns`; `None` if the store would not outlive the
+/// process.
 fn store_key(plane: &Plane, spec: &PortSpec, netns: Identity, has_esp: bool) -> Option<Key> {
     let resources = &plane.resources;
     let queue_key = resources.store.is_persistent().then(|| spec.queue_key())??;
@@ -135,7 +142,8 @@ fn served_link(plane: &Plane, spec: &PortSpec, netns: &Netns, first: &OwnedFd) -
     is_served.then_some(link)
 }
 
-/// Whether an underlay's receiver is of the kind that it needs now: a UDP socket, or a queue of the TAP that the VXLAN device feeds.
+/// Whether an underlay's receiver is of the kind that it needs now: a UDP socket, or a queue of the
+/// TAP that the VXLAN device feeds.
 fn serves_tunnels(plane: &Plane, tunnels: &Tunnels, receiver: &OwnedFd) -> bool {
     let programs = plane.resources.offload();
     let needs_device = programs.for_tunnels().is_some();
@@ -148,7 +156,8 @@ fn serves_tunnels(plane: &Plane, tunnels: &Tunnels, receiver: &OwnedFd) -> bool 
     is_right_kind && tunnels.missing_address().is_none()
 }
 
-/// Removes an earlier process's sockets of the underlay from the store, and waits until no removed socket has the underlay's ports.
+/// Removes an earlier process's sockets of the underlay from the store, and waits until no removed
+/// socket has the underlay's ports.
 fn release_udp_ports(plane: &Plane, tunnels: &Tunnels) {
     let resources = &plane.resources;
     resources.store.remove_unclaimed(Kind::Underlay);

@@ -23,8 +23,8 @@ use crate::plane::io_backend::{
 /// The longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The state of the sockets for ESP in UDP. They are opened with the first encrypted network, without
-/// disturbing the VXLAN sockets, and kept until the underlay is reopened.
+/// The state of the sockets for ESP in UDP. They are opened with the first encrypted network,
+/// without disturbing the VXLAN sockets, and kept until the underlay is reopened.
 #[derive(Debug)]
 pub enum EspSockets {
     /// No encrypted network has needed them yet.
@@ -44,7 +44,8 @@ impl fmt::Display for EspSockets {
     }
 }
 
-/// Why AF_XDP, and with it direct server return, is unavailable. It is displayed as a suffix for the I/O column of `heddle show ports`.
+/// Why AF_XDP, and with it direct server return, is unavailable. It is displayed as a suffix for
+/// the I/O column of `heddle show ports`.
 #[derive(Debug, Display)]
 #[display(", direct return unavailable: {reason}")]
 pub struct XdpUnavailable {
@@ -69,15 +70,16 @@ impl<'a> UnderlayPort<'a> {
 
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
     pub(in crate::plane) fn update_sockets(&mut self) -> Result<(), WorkerError> {
-        // Do not switch backends during a hot restart, because the old process still holds the queues.
+        // Do not switch backends during a hot restart, because the old process still holds the
+        // queues.
         if !self.plane.is_taking_over() {
             self.switch_backend()?;
         }
         self.open_esp_sockets()
     }
 
-    /// Opens the ESP sockets if there are encrypted networks. After a failure, unencrypted networks keep
-    /// working and the sockets are retried.
+    /// Opens the ESP sockets if there are encrypted networks. After a failure, unencrypted networks
+    /// keep working and the sockets are retried.
     pub(super) fn open_esp_sockets(&mut self) -> Result<(), WorkerError> {
         let id = self.port.id();
         let workers = self.plane.workers();
@@ -120,8 +122,9 @@ impl<'a> UnderlayPort<'a> {
         self.port.close_on_error(self.plane, extend_result)
     }
 
-    /// Checks whether the device can use AF_XDP before switching to it, and records a failure. Without this check, the tables would switch
-    /// to resolved next hops first, and the overlay would lose packets if the device has none.
+    /// Checks whether the device can use AF_XDP before switching to it, and records a failure.
+    /// Without this check, the tables would switch to resolved next hops first, and the overlay
+    /// would lose packets if the device has none.
     pub(super) fn check_xdp_support(&mut self) {
         let port = &*self.port;
         let Device::Driven { link, drive, .. } = &port.device else { return };
@@ -136,7 +139,8 @@ impl<'a> UnderlayPort<'a> {
         }
     }
 
-    /// Switches between UDP sockets and AF_XDP as needed. If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
+    /// Switches between UDP sockets and AF_XDP as needed. If AF_XDP fails, the underlay stays on
+    /// UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
         let uses_dsr = has_dsr_ports(self.port);
         let peer_error =
@@ -159,8 +163,8 @@ impl<'a> UnderlayPort<'a> {
         Ok(())
     }
 
-    /// Replaces the backend without loss: new packets wait in the new queues, and the old queues are
-    /// drained before they are closed.
+    /// Replaces the backend without loss: new packets wait in the new queues, and the old queues
+    /// are drained before they are closed.
     fn replace_backend(
         &mut self,
         open: impl FnOnce(&OpenRequest<'_>) -> Result<OpenedBackend, IoBackendError>,
@@ -183,7 +187,8 @@ impl<'a> UnderlayPort<'a> {
         let Device::Driven { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
         let old_backend = std::mem::replace(active_backend, backend);
         port.unstore_queues(plane);
-        // Stop the old backend first, so that its queues receive no more packets while they are drained.
+        // Stop the old backend first, so that its queues receive no more packets while they are
+        // drained.
         port.stop_backend(plane, old_backend);
         let attach_result = PortQueues::new(plane, port).attach(placements);
         port.close_on_error(plane, attach_result)
@@ -210,13 +215,15 @@ impl<'a> UnderlayPort<'a> {
     }
 }
 
-/// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see [`Port::has_pending_io_change`].
+/// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see
+/// [`Port::has_pending_io_change`].
 pub(super) fn needs_other_backend(port: &Port) -> bool {
     match &port.device {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
             has_dsr_ports(port) && refused.is_none()
         }
-        // Ignore an unreachable peer while the link is down, as it is just after attaching XDP: routes may then use other devices.
+        // Ignore an unreachable peer while the link is down, as it is just after attaching XDP:
+        // routes may then use other devices.
         Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
         Device::Driven { drive, .. } => {
             *drive.reason() == BackendReason::Published && !has_dsr_ports(port)

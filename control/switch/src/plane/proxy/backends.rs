@@ -18,12 +18,13 @@ pub(super) struct Backends {
     pub protocol: u8,
     /// The targets for the socket's own port, in order of preference.
     pub targets: watch::Receiver<Vec<SocketAddr>>,
-    /// The port range that nftables redirects to this socket, with the handle for looking up a client's original destination port.
+    /// The port range that nftables redirects to this socket, with the handle for looking up a
+    /// client's original destination port.
     pub port_range: Option<(RangeInclusive<u16>, OriginalPorts)>,
 }
 
-/// A handle to the thread that looks up original destination ports in conntrack, which needs a capability that the proxy's thread lacks.
-/// The thread ends when the last clone is dropped.
+/// A handle to the thread that looks up original destination ports in conntrack, which needs a
+/// capability that the proxy's thread lacks. The thread ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 
@@ -31,7 +32,8 @@ pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 
 impl Backends {
-    /// The backend addresses for a client. In a redirected range, their ports are shifted by the client's offset within the range.
+    /// The backend addresses for a client. In a redirected range, their ports are shifted by the
+    /// client's offset within the range.
     pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
         let mut targets = self.targets.borrow().clone();
         if let Some((ports, original)) = &self.port_range

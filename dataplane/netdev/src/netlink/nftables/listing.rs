@@ -94,8 +94,9 @@ impl Nftables {
         })
     }
 
-    /// Lists the elements of a set in the table of `chain`, each as encoded [`Attributes`]; `None` if there are more
-    /// than `limit`. It closes the netlink socket, because the dump may be unfinished.
+    /// Lists the elements of a set in the table of `chain`, each as encoded [`Attributes`]; `None`
+    /// if there are more than `limit`. It closes the netlink socket, because the dump may be
+    /// unfinished.
     pub fn set_elements(
         mut self,
         chain: &ChainId,

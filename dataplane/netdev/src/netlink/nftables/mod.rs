@@ -25,8 +25,8 @@ const NFT_SUBSYS: u16 = 10;
 const NEW_TABLE: u16 = NFT_SUBSYS << 8;
 const DELETE_TABLE: u16 = NFT_SUBSYS << 8 | 2;
 
-/// A netlink connection to nftables, in the namespace where it was opened. Keep it open between changes: closing it waits for an RCU grace
-/// period if anything was deleted.
+/// A netlink connection to nftables, in the namespace where it was opened. Keep it open between
+/// changes: closing it waits for an RCU grace period if anything was deleted.
 #[derive(Debug)]
 pub struct Nftables(Netlink);
 
@@ -49,12 +49,14 @@ impl Nftables {
         self.replace_in(INET, table, sets)
     }
 
-    /// Like [`Nftables::replace_with`], in the `arp` family. Received packets pass its first hook, [`Hook::Prerouting`].
+    /// Like [`Nftables::replace_with`], in the `arp` family. Received packets pass its first hook,
+    /// [`Hook::Prerouting`].
     pub fn replace_arp(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
         self.replace_in(ARP, table, sets)
     }
 
-    /// Creates a table that lasts until the last copy of the returned socket is closed (`NFT_TABLE_F_OWNER`, Linux 5.12).
+    /// Creates a table that lasts until the last copy of the returned socket is closed
+    /// (`NFT_TABLE_F_OWNER`, Linux 5.12).
     pub fn create_owned(mut self, table: &Table) -> Result<std::os::fd::OwnedFd, Error> {
         const OWNER: u32 = 2;
         let attributes = [text(1, &table.name), super::netfilter::u32_attr(2, OWNER)].concat();
@@ -102,17 +104,20 @@ impl Nftables {
             let flags = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
             (message, flags | if number == count { NLM_F_ACK } else { 0 })
         });
-        // All messages share one sequence number, so an error for any of them is reported as the result of the whole transaction.
+        // All messages share one sequence number, so an error for any of them is reported as the
+        // result of the whole transaction.
         let messages =
             [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]);
         let batch = self.0.encode(messages);
-        // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
+        // The send buffer must hold the whole transaction, which is one datagram. If enlarging it
+        // fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
         self.0.send_and_receive::<Message>(context, &batch, &mut |_| true).map(drop)
     }
 }
 
-/// Builds the messages that delete a table. They create the table first, because deleting a missing table would fail.
+/// Builds the messages that delete a table. They create the table first, because deleting a missing
+/// table would fail.
 fn delete_table_messages(family: u8, table: &str) -> Vec<Message> {
     [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, family, text(1, table))).into()
 }

@@ -22,7 +22,8 @@ pub mod state {
 
 /// The bits of [`Match::Status`].
 pub mod status {
-    /// The connection is confirmed: its first packet has passed all hooks, and it is in the conntrack table.
+    /// The connection is confirmed: its first packet has passed all hooks, and it is in the
+    /// conntrack table.
     pub const CONFIRMED: u32 = 1 << 3;
     /// The connection's source is translated.
     pub const SNAT: u32 = 1 << 4;
@@ -96,7 +97,8 @@ pub enum Key {
     Output,
     /// The names of the input and the output device.
     InputAndOutput,
-    /// The source address: IPv4 if the flag is true, otherwise IPv6. Packets of the other IP version never match.
+    /// The source address: IPv4 if the flag is true, otherwise IPv6. Packets of the other IP
+    /// version never match.
     Source(bool),
     /// The destination address: IPv4 if the flag is true, otherwise IPv6.
     Destination(bool),
@@ -159,13 +161,15 @@ impl Rule {
         Self { conditions, action: action.encode() }
     }
 
-    /// A rule that looks up the destination port in a [map](super::Set::Sockets), and DNATs to the address and port found there.
+    /// A rule that looks up the destination port in a [map](super::Set::Sockets), and DNATs to the
+    /// address and port found there.
     pub fn dnat_by_port(
         conditions: impl IntoIterator<Item = Match>,
         map: &str,
         is_v4: bool,
     ) -> Self {
-        // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
+        // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the
+        // next 16-byte register for IPv6.
         let port_register = if is_v4 { 9 } else { REG_2 };
         let nat_attrs = [(1, 1), (2, nfproto(is_v4).into()), (3, REG_1), (5, port_register)];
         let lookup = set_lookup(map, u32_attr(3, REG_1));
@@ -174,12 +178,14 @@ impl Rule {
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
-    /// A rule that exempts packets from conntrack, and so from NAT. Its chain must come before conntrack.
+    /// A rule that exempts packets from conntrack, and so from NAT. Its chain must come before
+    /// conntrack.
     pub fn untracked(conditions: impl IntoIterator<Item = Match>) -> Self {
         Self { action: vec![expression("notrack", &[])], ..Self::new(conditions, Action::Accept) }
     }
 
-    /// Restricts the rule to packets whose input device, or else output device, is not in this device group.
+    /// Restricts the rule to packets whose input device, or else output device, is not in this
+    /// device group.
     #[must_use]
     pub fn unless_device_group(mut self, is_input: bool, group: u32) -> Self {
         const NFT_META_IIFGROUP: u32 = 21;
@@ -201,8 +207,9 @@ impl Rule {
         self.with_lookup(key, set, false)
     }
 
-    /// Restricts the rule to packets whose output device is their input device. nftables cannot compare two device names, so the
-    /// rule adds the pair (input, input) to a [dynamic set](super::Set::DynamicDevicePairs), and then looks up (input, output).
+    /// Restricts the rule to packets whose output device is their input device. nftables cannot
+    /// compare two device names, so the rule adds the pair (input, input) to a [dynamic
+    /// set](super::Set::DynamicDevicePairs), and then looks up (input, output).
     #[must_use]
     pub fn if_same_device(mut self, set: &str) -> Self {
         let insert_pair = expression("dynset", &[text(1, set), u32_attr(3, 0), u32_attr(4, REG_1)]);
@@ -260,7 +267,8 @@ impl Rule {
         self
     }
 
-    /// Restricts the rule to a share of the clients: those whose source port has a low byte below `limit`. It needs a [`Match::Protocol`].
+    /// Restricts the rule to a share of the clients: those whose source port has a low byte below
+    /// `limit`. It needs a [`Match::Protocol`].
     #[must_use]
     pub fn if_source_port_byte_below(mut self, limit: u8) -> Self {
         const NFT_CMP_LT: u32 = 2;
@@ -331,7 +339,8 @@ impl Action {
             let last = ports.end().to_be_bytes();
             vec![load_immediate(REG_1, &first), load_immediate(REG_2, &last), nat]
         };
-        // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
+        // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule
+        // that `nft` cannot parse.
         let port_nat =
             |kind| numeric_expr("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)]);
         match self {
@@ -350,7 +359,8 @@ impl Action {
     }
 }
 
-/// The expressions that match an IP address against a prefix. `offsets` locates the address in the IPv4 and the IPv6 header.
+/// The expressions that match an IP address against a prefix. `offsets` locates the address in the
+/// IPv4 and the IPv6 header.
 fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
     let netmask =
@@ -376,8 +386,8 @@ fn load_meta(register: u32, key: u32) -> Vec<u8> {
     numeric_expr("meta", &[(1, register), (2, key)])
 }
 
-/// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one more attribute: the register that receives
-/// a map's result, or the flag that negates the match.
+/// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one
+/// more attribute: the register that receives a map's result, or the flag that negates the match.
 fn set_lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
     expression("lookup", &[text(1, set), u32_attr(2, REG_1), extra])
 }

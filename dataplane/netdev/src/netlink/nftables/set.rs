@@ -20,9 +20,11 @@ pub enum Set {
     Devices(Vec<String>),
     /// Pairs of input and output device names, one pair `(name, name)` for each of these names.
     DevicePairs(Vec<String>),
-    /// Pairs of input and output device names, which [`Rule::if_same_device`](super::Rule::if_same_device) adds as packets pass.
+    /// Pairs of input and output device names, which
+    /// [`Rule::if_same_device`](super::Rule::if_same_device) adds as packets pass.
     DynamicDevicePairs,
-    /// A map from ports to socket addresses of one IP version, IPv4 if true. Each port may appear only once.
+    /// A map from ports to socket addresses of one IP version, IPv4 if true. Each port may appear
+    /// only once.
     Sockets(bool, Vec<(u16, SocketAddr)>),
 }
 
@@ -30,7 +32,8 @@ const NFT_SET_INTERVAL: u32 = 4;
 const NFT_SET_MAP: u32 = 8;
 const NFT_SET_EVAL: u32 = 0x20;
 const INTERVAL_END: u32 = 1;
-/// `nft`'s data type IDs, which tell it how to print set elements. The ID of a concatenated type has six bits per component.
+/// `nft`'s data type IDs, which tell it how to print set elements. The ID of a concatenated type
+/// has six bits per component.
 const PORT_TYPE: u32 = 13;
 const DEVICE_TYPE: u32 = 41;
 
@@ -41,7 +44,8 @@ impl Set {
             [u32_attr(3, flags), u32_attr(4, kind), u32_attr(5, length)].concat()
         };
         let ip_type_and_len = |is_v4: bool| if is_v4 { (7, 4) } else { (8, 16) };
-        // Marks the keys as host byte order (`NFTNL_UDATA_SET_KEYBYTEORDER`); otherwise `nft` prints device names reversed.
+        // Marks the keys as host byte order (`NFTNL_UDATA_SET_KEYBYTEORDER`); otherwise `nft`
+        // prints device names reversed.
         let byte_order_attr = attribute(13, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
         match *self {
             Self::Ports(_) => key_attrs(NFT_SET_INTERVAL, PORT_TYPE, 2),
@@ -100,8 +104,9 @@ fn prefix_range(&(address, length): &Prefix) -> (u128, u128) {
     (bits & !host_mask, bits | host_mask)
 }
 
-/// Encodes intervals as nftables set elements with keys of `length` bytes: one for the start, and one for the first key
-/// past the end. The kernel rejects overlapping intervals, so they are merged.
+/// Encodes intervals as nftables set elements with keys of `length` bytes: one for the start, and
+/// one for the first key past the end. The kernel rejects overlapping intervals, so they are
+/// merged.
 fn encode_intervals(ranges: impl Iterator<Item = (u128, u128)>, length: usize) -> Vec<Vec<u8>> {
     let mut intervals: Vec<_> = ranges.collect();
     intervals.sort_unstable();

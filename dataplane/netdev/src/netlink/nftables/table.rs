@@ -41,7 +41,8 @@ pub struct Chain {
 /// The type of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
-    /// A filter chain, which processes every packet. In the output hook it has the type `route`, so a changed mark changes the route.
+    /// A filter chain, which processes every packet. In the output hook it has the type `route`, so
+    /// a changed mark changes the route.
     Filter,
     /// A NAT chain, which processes only the first packet of each connection.
     Nat,

@@ -67,7 +67,8 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
         let rules = nftables.rules(Some("own")).unwrap();
         assert_eq!(rules.len(), sample_table().rule_count());
         assert_eq!(rules[4].expressions.last().unwrap().name, "masq");
-        // If the kernel rejects a table, the ruleset is unchanged and the netlink connection stays usable.
+        // If the kernel rejects a table, the ruleset is unchanged and the netlink connection stays
+        // usable.
         let mut bad_table = sample_table();
         bad_table.port_sets.clear();
         assert!(nftables.replace(&bad_table).is_err());

@@ -59,7 +59,8 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let fixture = Fixture::new();
     let pins = fixture.pins();
     let (program, _) = fixture.run(|| load_and_attach(&pins, fixture.ifindex));
-    // Use `abandon`, because this thread is outside the device's namespace, where `detach` could not verify that the program is gone.
+    // Use `abandon`, because this thread is outside the device's namespace, where `detach` could
+    // not verify that the program is gone.
     program.abandon().unwrap();
     assert!(fixture.pin_names().is_empty());
     wait_until("the program is detached", || fixture.attached_program().is_none());

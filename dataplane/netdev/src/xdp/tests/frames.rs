@@ -203,7 +203,8 @@ fn address_pair(family: usize, last_octets: [u8; 2]) -> Vec<u8> {
     last_octets.map(|last| [&prefix[..], &[last]].concat()).concat()
 }
 
-/// Generates mostly frames that a rule can match, some of them corrupted, and occasionally random bytes.
+/// Generates mostly frames that a rule can match, some of them corrupted, and occasionally random
+/// bytes.
 pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         15 => any_spec().prop_map(|spec| spec.encode()),

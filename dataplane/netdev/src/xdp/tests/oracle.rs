@@ -27,7 +27,8 @@ type Verdict = Result<Outcome, Truncated>;
 /// A packet's addresses, identification and (in IPv4) protocol.
 type FragmentKey = (IpAddr, IpAddr, u32, u8);
 
-/// The reference classifier: the current rules, and the packets whose first fragment was redirected.
+/// The reference classifier: the current rules, and the packets whose first fragment was
+/// redirected.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) rules: Vec<Rule>,

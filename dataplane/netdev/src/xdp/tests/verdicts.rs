@@ -153,7 +153,8 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
         Ok(())
     });
     test_result.unwrap();
-    // Fragmented tunnel packets need no minimum count: the generator rarely makes them, and they have their own test.
+    // Fragmented tunnel packets need no minimum count: the generator rarely makes them, and they
+    // have their own test.
     let [counts @ .., _fragmented] = outcome_counts.into_inner();
     assert!(counts.iter().all(|count| *count > 500), "passed, redirected, malformed: {counts:?}");
 }

@@ -49,7 +49,8 @@ fn flow_frames(from: Endpoint, to: Endpoint) -> [Vec<u8>; 5] {
     frames
 }
 
-/// Opens two sockets on one device. The returned closure sends a frame, and gives the index of the only socket that receives it.
+/// Opens two sockets on one device. The returned closure sends a frame, and gives the index of the
+/// only socket that receives it.
 fn fanout_group() -> impl FnMut(&[u8]) -> usize {
     let mut veth = Veth::with_options(Options { sockets: 2, ..Options::default() });
     move |frame| {
@@ -100,7 +101,8 @@ fn all_fragments_of_a_packet_reach_one_socket() {
     assert_eq!(used_sockets.len(), 2);
 }
 
-/// Builds the first or the last fragment of a UDP datagram, for IPv4 and for IPv6. `offset` is in units of 8 bytes.
+/// Builds the first or the last fragment of a UDP datagram, for IPv4 and for IPv6. `offset` is in
+/// units of 8 bytes.
 fn fragments(from: Endpoint, to: Endpoint, offset: u16) -> [Vec<u8>; 2] {
     let udp = [&from.port.to_be_bytes()[..], &to.port.to_be_bytes(), &[5, 0, 0, 0], &[9; 64]];
     let (is_first, offset) = (offset == 0, IpFragOffset::try_new(offset).unwrap());

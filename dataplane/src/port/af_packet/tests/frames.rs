@@ -1,4 +1,5 @@
-//! Tests of which frames a packet socket receives, and that they arrive exactly as they were on the wire.
+//! Tests of which frames a packet socket receives, and that they arrive exactly as they were on the
+//! wire.
 
 use super::socket::{Frames, Membership};
 use super::*;
@@ -19,7 +20,8 @@ const VLAN_TAG_STACKS: [&[(u16, u16)]; 5] = [
     &[(0x88a8, 0x1064), (0x8100, 0xb00a)],
 ];
 
-/// Also checks that GSO packets stay unsegmented, and that their checksum offsets include the VLAN tags.
+/// Also checks that GSO packets stay unsegmented, and that their checksum offsets include the VLAN
+/// tags.
 #[test]
 fn vlan_tagged_frames_are_sent_and_received_unchanged() {
     let mut veth = Veth::new();

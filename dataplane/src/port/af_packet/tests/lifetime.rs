@@ -86,7 +86,8 @@ fn socket_buffer_overflows_are_counted() {
         let drop_count = veth.receiver.counters.drops.of(drops::QUEUE_FULL).read();
         assert!(received > 0 && received < FLOOD_FRAMES);
         assert_eq!(drop_count, (FLOOD_FRAMES - received) * round);
-        // The port adds only dropped frames to `rx_packets`; delivered ones are counted by the engine, which this test lacks.
+        // The port adds only dropped frames to `rx_packets`; delivered ones are counted by the
+        // engine, which this test lacks.
         assert_eq!(veth.receiver.counters.rx_packets.read(), drop_count);
     }
 }

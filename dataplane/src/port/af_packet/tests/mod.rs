@@ -21,7 +21,8 @@ use crate::wire::vnet::Header;
 
 const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 
-/// A veth pair with packet sockets: `near` is in the switch's namespace, and `far` in a container's.
+/// A veth pair with packet sockets: `near` is in the switch's namespace, and `far` in a
+/// container's.
 struct Veth {
     switch: TempNetns,
     container: TempNetns,
@@ -37,7 +38,8 @@ impl Veth {
         Self::with_options(Options::default())
     }
 
-    /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that the kernel sends no frames itself.
+    /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that
+    /// the kernel sends no frames itself.
     fn with_options(options: Options) -> Self {
         let (switch, container) = (TempNetns::create(), TempNetns::create());
         let [near_ifindex, far_ifindex] = switch.add_veth("near", &container);
@@ -120,7 +122,8 @@ fn open_queues(namespace: &TempNetns, index: u32, options: Options) -> Vec<Queue
     sockets.into_iter().map(|socket| Queue::new(PortId(3), socket)).collect()
 }
 
-/// Builds a 60-byte frame whose payload is `mark`, with the local experimental ethertype (IEEE 802, 9.2.4).
+/// Builds a 60-byte frame whose payload is `mark`, with the local experimental ethertype (IEEE 802,
+/// 9.2.4).
 fn frame(destination: MacAddr, mark: u8) -> Vec<u8> {
     [&destination.0[..], &[2; 6], &[0x88, 0xb5], &[mark; 46]].concat()
 }

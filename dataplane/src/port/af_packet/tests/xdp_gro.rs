@@ -10,8 +10,8 @@ const SEGMENT_LEN: u16 = 1000;
 const SEGMENT_COUNT: usize = 31;
 const HEADERS_LEN: usize = 14 + 20 + 20;
 
-/// This matters because coalesced packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but the kernel does
-/// not coalesce.
+/// This matters because coalesced packets would be too long for AF_XDP. In skb mode the device
+/// still reports `rx-gro`, but the kernel does not coalesce.
 #[test]
 fn xdp_program_in_skb_mode_disables_gro() {
     let (mut veth, bpffs) = (Veth::new(), Bpffs::mount());

@@ -46,7 +46,8 @@ fn gso_batches_are_regrouped_into_maximum_size_messages() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
-    /// Batches must arrive intact for any datagram sizes, whether or not the previous receive call kept GRO batches unsplit.
+    /// Batches must arrive intact for any datagram sizes, whether or not the previous receive call
+    /// kept GRO batches unsplit.
     #[test]
     fn gso_batches_arrive_intact(
         rounds in prop::collection::vec(

@@ -123,8 +123,8 @@ fn open(namespace: &TempNetns, options: &Options) -> Result<Vec<Sockets>, socket
     namespace.run(|| socket::open(options))
 }
 
-/// Builds a frame as the pipeline emits it, without a UDP checksum. Source and destination address are both `to`'s, and `flow` is the
-/// source port.
+/// Builds a frame as the pipeline emits it, without a UDP checksum. Source and destination address
+/// are both `to`'s, and `flow` is the source port.
 fn frame(to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     let ip = match to.ip() {
         IpAddr::V4(ip) => {

@@ -9,7 +9,8 @@ use rustix::net::RecvFlags;
 use super::socket::Error;
 use super::*;
 
-/// Reopens a UDP port that was just closed, with retries: a forked child of another test may hold the socket until it calls exec.
+/// Reopens a UDP port that was just closed, with retries: a forked child of another test may hold
+/// the socket until it calls exec.
 fn reopen(namespace: &TempNetns, options: &Options) -> Vec<Sockets> {
     let deadline = Instant::now() + TIMEOUT;
     loop {

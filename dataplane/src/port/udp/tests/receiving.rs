@@ -5,7 +5,8 @@ use std::net::UdpSocket;
 use super::*;
 use crate::drops;
 
-/// Datagram sizes: typical ones for small and large MTUs, and ones around the limits of the receive buffers.
+/// Datagram sizes: typical ones for small and large MTUs, and ones around the limits of the receive
+/// buffers.
 const DATAGRAM_SIZES: [usize; 12] =
     [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 8972, 20_000];
 

@@ -81,7 +81,8 @@ fn datagrams_above_the_mtu_fail_and_others_are_sent() {
         let mut host = Host::with_ethernet_mtu(address);
         let headers_len = if address.is_ipv4() { 42 } else { 62 };
         let max_len = 1500 - headers_len + 14;
-        // The sizes form a GSO batch in which only the last datagram fits the MTU, a batch that fits, and one oversized datagram.
+        // The sizes form a GSO batch in which only the last datagram fits the MTU, a batch that
+        // fits, and one oversized datagram.
         let sizes = [max_len + 1, max_len + 1, max_len, max_len - 1, max_len - 1, max_len + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
         let refused = host.send(host.local, &sent);
@@ -103,7 +104,8 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
         frame[offset] = value;
         frame
     };
-    // Malformed frames: a wrong ethertype, IPv4 options, a wrong IP protocol, and a truncation in each header.
+    // Malformed frames: a wrong ethertype, IPv4 options, a wrong IP protocol, and a truncation in
+    // each header.
     let mut bad_frames =
         vec![unreachable, other_family, with_byte(13, 6), with_byte(14, 0x46), with_byte(23, 6)];
     bad_frames.extend([41, 33, 13, 1, 0].map(|len| valid_frame[..len].to_vec()));

@@ -21,7 +21,8 @@ fn gso_batches_cross_a_link_without_offloads() {
     for (near_address, far_address) in addresses(1).into_iter().zip(addresses(2)) {
         let mut sender = Host::in_namespace(&namespaces[0], &Options::on(near_address, PORT));
         let mut receiver = Host::in_namespace(&namespaces[1], &Options::on(far_address, PORT));
-        // Repeat until GRO has coalesced some datagrams, which happens only when the receiver falls behind.
+        // Repeat until GRO has coalesced some datagrams, which happens only when the receiver falls
+        // behind.
         for round in 0.. {
             let sent: Vec<_> = (0..67).map(|n| payload(1, n + round, 1400)).collect();
             let frames: Vec<_> = sent.iter().map(|p| frame(receiver.local, 50_000, 3, p)).collect();

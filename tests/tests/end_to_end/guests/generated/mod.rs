@@ -1,5 +1,6 @@
-//! Seeded layouts of guests and LANs, and sequences of events. Linux bridges and the kernel's VXLAN give the expected value: which
-//! station receives which frame, and how often. `HEDDLE_SEED` selects other layouts.
+//! Seeded layouts of guests and LANs, and sequences of events. Linux bridges and the kernel's VXLAN
+//! give the expected value: which station receives which frame, and how often. `HEDDLE_SEED`
+//! selects other layouts.
 
 mod layout;
 mod worlds;
@@ -23,7 +24,8 @@ struct Run<'a> {
     worlds: [Box<dyn World + 'a>; 2],
     /// The host of each running station, by its number.
     running: BTreeMap<u8, usize>,
-    /// The first frame after each station's last start. An earlier one may still have been on its way to that host.
+    /// The first frame after each station's last start. An earlier one may still have been on its
+    /// way to that host.
     first_frames: BTreeMap<u8, usize>,
     /// The station that has each VLAN's virtual MAC address.
     masters: BTreeMap<u16, u8>,
@@ -41,7 +43,8 @@ fn virtual_addresses(vlan: u16) -> raw::MacAndIp {
     (MacAddr([0, 0, 0x5e, 0, 1, vlan.try_into().unwrap()]), address(200))
 }
 
-/// A UDP datagram that may be fragmented, so that its IP identification has to arrive unchanged too.
+/// A UDP datagram that may be fragmented, so that its IP identification has to arrive unchanged
+/// too.
 fn numbered_frame(from: raw::MacAndIp, to: raw::MacAndIp, number: usize) -> Vec<u8> {
     let mut frame =
         udp_frame(from, to, [ECHO_PORT; 2], &[&[0; 20][..], MARK, &number.to_be_bytes()].concat());
@@ -98,7 +101,8 @@ impl Run<'_> {
         }
     }
 
-    /// Repeats a station's broadcast until it reaches all others in its VLAN, and their replies reach only that station.
+    /// Repeats a station's broadcast until it reaches all others in its VLAN, and their replies
+    /// reach only that station.
     fn announce(&mut self, number: u8, vlan: u16, source: raw::MacAndIp) {
         let others = self.neighbors(number, vlan);
         let mut rounds = Vec::new();
@@ -175,7 +179,8 @@ impl Run<'_> {
         }
     }
 
-    /// Describes the first frame that the kernel has not delivered yet, or that heddle has delivered differently.
+    /// Describes the first frame that the kernel has not delivered yet, or that heddle has
+    /// delivered differently.
     fn first_difference(&mut self) -> Option<String> {
         self.collect();
         self.checked.iter().find_map(|(frame, is_forged)| {

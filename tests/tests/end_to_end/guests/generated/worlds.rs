@@ -13,7 +13,8 @@ pub(super) trait World {
     fn take_deliveries(&mut self) -> Deliveries;
 }
 
-/// Each host and the LAN have one bridge for each VLAN, and a trunk is one TAP on each of those. That needs no 802.1Q in the kernel.
+/// Each host and the LAN have one bridge for each VLAN, and a trunk is one TAP on each of those.
+/// That needs no 802.1Q in the kernel.
 pub(super) struct KernelWorld {
     hosts: Vec<Container>,
     lan: Container,

@@ -48,7 +48,8 @@ async fn use_connection(probe: &Probe) {
     }
 }
 
-/// A client that only waits for a reply would never learn that the server's end was reset. The limit is beyond the longest event.
+/// A client that only waits for a reply would never learn that the server's end was reset. The
+/// limit is beyond the longest event.
 fn enable_keepalive(stream: &net::TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
@@ -56,7 +57,8 @@ fn enable_keepalive(stream: &net::TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)
 }
 
-/// Sends requests from one socket, without waiting for the replies. All must come from the same server.
+/// Sends requests from one socket, without waiting for the replies. All must come from the same
+/// server.
 async fn use_udp_flow(probe: &Probe) {
     let Ok(socket) = connect_udp(probe) else { return };
     let mut pending = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Clients that record the outcome of every request. They and their servers share one thread, so they cost little.
+//! Clients that record the outcome of every request. They and their servers share one thread, so
+//! they cost little.
 
 mod client;
 mod server;

@@ -7,7 +7,8 @@ cases! { |guest|
     parent: run_parent(&Lan::new(guest).bring_up()),
 }
 
-/// Publishing a port must not switch the underlay to AF_XDP. The kernel serves the port, even if the NIC supports zero-copy.
+/// Publishing a port must not switch the underlay to AF_XDP. The kernel serves the port, even if
+/// the NIC supports zero-copy.
 pub(crate) fn published(guest: &Guest) {
     let lan = Lan::new(guest).bring_up();
     if guest.machine.has_zero_copy() { run_published(&lan) } else { run_without_af_xdp(&lan) }
@@ -62,8 +63,8 @@ pub(super) fn run_parent(lan: &Lan) {
     heddle.stop();
 }
 
-/// The overlay uses UDP sockets before and after a port is published, and the host's kernel serves that
-/// port.
+/// The overlay uses UDP sockets before and after a port is published, and the host's kernel serves
+/// that port.
 pub(super) fn run_without_af_xdp(lan: &Lan) {
     let heddle = lan.start_overlay_then_publish();
     lan.check_published_and_overlay(&heddle);

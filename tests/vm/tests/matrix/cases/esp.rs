@@ -64,7 +64,8 @@ pub(super) fn add_sas(lan: &Lan, esp: Esp) -> String {
         configuration += &esp.sa_toml(&sa);
     }
     if esp.udp_encap {
-        // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP (2).
+        // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP
+        // (2).
         lan.peer.run("socat -u UDP4-RECV:4500,setsockopt-listen=17:100:x02000000 /dev/null &");
     }
     configuration
@@ -94,12 +95,14 @@ impl Esp {
         )
     }
 
-    /// The `ip xfrm` commands for the peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
+    /// The `ip xfrm` commands for the peer's state and policy. The inbound policy drops VXLAN that
+    /// is not encrypted.
     fn xfrm_commands(&self, sa: &Sa, vxlan_port: u16) -> String {
         let src_and_dst = format!("src {} dst {}", sa.source, sa.destination);
         let template = format!("{src_and_dst} proto esp reqid 1 mode {}", self.mode);
-        // Starts the peer's sequence number 1,280 below 2^32, so that its low 32 bits wrap during the test. A start within 1,024 (heddle's
-        // replay window) of 2^32 would look like a replay (RFC 4303, A2.2).
+        // Starts the peer's sequence number 1,280 below 2^32, so that its low 32 bits wrap during
+        // the test. A start within 1,024 (heddle's replay window) of 2^32 would look like a replay
+        // (RFC 4303, A2.2).
         let esn = if self.esn { "flag esn replay-window 1024 replay-oseq 0xfffffb00" } else { "" };
         let encap = if self.udp_encap { "encap espinudp 4500 4500 0.0.0.0" } else { "" };
         format!(

@@ -1,4 +1,5 @@
-//! Flow offload between containers on veths, through a service, and to and from the host, a VLAN and a peer.
+//! Flow offload between containers on veths, through a service, and to and from the host, a VLAN
+//! and a peer.
 
 use std::net::IpAddr;
 
@@ -37,7 +38,8 @@ pub(crate) fn offload(guest: &Guest) {
     heddle.stop();
 }
 
-/// The BPF verifier must accept the conntrack programs, and new connections to a service must then bypass the workers.
+/// The BPF verifier must accept the conntrack programs, and new connections to a service must then
+/// bypass the workers.
 pub(crate) fn service_flows(guest: &Guest) {
     let (_lan, client) = (Lan::new(guest).bring_up(), guest.namespace("client"));
     guest.host().run("ip netns add client");
@@ -79,7 +81,8 @@ cases! { |guest|
 }
 
 fn run_overlay(lan: &Lan) {
-    // Tests with and without an ACL. With one, flows to a peer are offloaded only if the tc programs can validate partial checksums.
+    // Tests with and without an ACL. With one, flows to a peer are offloaded only if the tc
+    // programs can validate partial checksums.
     let cases = [(r#""veth""#, 0), (r#""veth", acl = ["allow any"]"#, 2 * HANDSHAKES)];
     for (port, handshakes) in cases {
         let heddle = Heddle::start(lan.guest, &lan.overlay_toml().replace(r#""tap""#, port));

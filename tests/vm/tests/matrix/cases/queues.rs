@@ -9,8 +9,8 @@ cases! { |guest|
 
 /// `ethtool -L` while heddle runs.
 ///
-/// The kernel refuses to remove a queue that has an AF_XDP socket, and virtio-net refuses any change
-/// while it has an XDP program. Traffic must pass after a refusal too.
+/// The kernel refuses to remove a queue that has an AF_XDP socket, and virtio-net refuses any
+/// change while it has an XDP program. Traffic must pass after a refusal too.
 pub(crate) fn queue_count_changes(guest: &Guest) {
     let lan = Lan::new(guest).with_af_xdp().bring_up();
     let heddle = Heddle::start(guest, &(lan.overlay_toml() + &lan.service_toml()));

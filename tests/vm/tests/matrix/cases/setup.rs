@@ -10,7 +10,8 @@ const VXLAN_PORT: u16 = 4790;
 const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \
     type filter hook forward priority 0; meta l4proto tcp ct original proto-dst 8080 drop; }; }'";
 
-/// An unencrypted overlay network, whose only purpose is to create underlay flows that can be offloaded.
+/// An unencrypted overlay network, whose only purpose is to create underlay flows that can be
+/// offloaded.
 const CLEARTEXT_OVERLAY: &str = r#"
     [[network]]
     name = "clear"
@@ -23,10 +24,12 @@ const CLEARTEXT_OVERLAY: &str = r#"
     kind = "veth"
     netns = "other""#;
 
-/// An unencrypted overlay is offloaded, also after an upgrade, and the host's firewall can close a published port.
+/// An unencrypted overlay is offloaded, also after an upgrade, and the host's firewall can close a
+/// published port.
 pub(crate) fn after_setup(guest: &Guest) {
     if guest.machine.nic == Nic::Igb {
-        // QEMU's igb ignores the checksum offset, so with TX offload the inner checksum of kernel VXLAN packets would stay incomplete.
+        // QEMU's igb ignores the checksum offset, so with TX offload the inner checksum of kernel
+        // VXLAN packets would stay incomplete.
         guest.host().run("ethtool -K eth0 tx off");
     }
     let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.bring_up();
@@ -47,7 +50,8 @@ pub(crate) fn after_setup(guest: &Guest) {
     heddle.stop();
 }
 
-/// An encrypted overlay uses zero-copy AF_XDP on the same NIC on which unencrypted VXLAN is offloaded to the kernel.
+/// An encrypted overlay uses zero-copy AF_XDP on the same NIC on which unencrypted VXLAN is
+/// offloaded to the kernel.
 pub(crate) fn encrypted_after_setup(guest: &Guest) {
     let lan = Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }
         .bring_up();
@@ -64,7 +68,8 @@ pub(crate) fn encrypted_after_setup(guest: &Guest) {
     heddle.stop();
 }
 
-/// Runs `heddle setup`, adds the objects of `configurations` to the file that it wrote, and starts heddle with the result.
+/// Runs `heddle setup`, adds the objects of `configurations` to the file that it wrote, and starts
+/// heddle with the result.
 fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
     let setup_file = lan.guest.host().run(&format!(
         "ip route add default via {}; heddle setup >/dev/null; cat /etc/heddle/heddle.toml; rm -r /etc/heddle",

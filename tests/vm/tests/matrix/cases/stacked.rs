@@ -32,7 +32,8 @@ pub(crate) fn bond_active_backup(guest: &Guest) {
 pub(crate) fn bond_balance_xor(guest: &Guest) {
     let lan = bond_lan(guest, "mode balance-xor xmit_hash_policy layer3+4").with_af_xdp();
     let heddle = start_af_xdp(&lan);
-    // A physical switch may deliver a flow to either slave of the bond, regardless of which one the host sends on, so both are tested.
+    // A physical switch may deliver a flow to either slave of the bond, regardless of which one the
+    // host sends on, so both are tested.
     for tap in ["tap0", "tap1"] {
         guest.wire().run(&format!("bridge fdb replace {UPPER_MAC} dev {tap} master static sticky"));
         lan.check_published_and_overlay(&heddle);

@@ -14,21 +14,22 @@ cases! { |guest|
     ipv6_overlay_af_xdp:
         run_overlay(&Lan { family: Family::V6, io: Some("af_xdp"), ..Lan::new(guest) }.bring_up()),
     ipv6_parent: run_parent(&Lan { family: Family::V6, ..Lan::new(guest) }.bring_up()),
-    /// Jumbo frames with a published port. This uses no AF_XDP, so it also works before Linux 6.6, where AF_XDP is limited to one page per
-    /// frame.
+    /// Jumbo frames with a published port. This uses no AF_XDP, so it also works before Linux 6.6,
+    /// where AF_XDP is limited to one page per frame.
     jumbo_published: run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.bring_up()),
     jumbo_published_af_xdp: run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.with_af_xdp().bring_up()),
     jumbo_parent: run_parent(&Lan { mtu: 9000, ..Lan::new(guest) }.bring_up()),
     /// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on, so even
     /// `direct_return` must not select it.
     af_xdp_refused: run_without_af_xdp(&Lan { direct_return: true, ..Lan::new(guest) }.bring_up()),
-    /// Before Linux 6.6, AF_XDP cannot receive frames larger than a page, so it must not be selected.
+    /// Before Linux 6.6, AF_XDP cannot receive frames larger than a page, so it must not be
+    /// selected.
     jumbo_af_xdp_refused:
         run_without_af_xdp(&Lan { mtu: 9000, direct_return: true, ..Lan::new(guest) }.bring_up()),
 }
 
-/// With `direct_return`, publishing a port changes the underlay's mode to AF_XDP, which must not break
-/// the overlay.
+/// With `direct_return`, publishing a port changes the underlay's mode to AF_XDP, which must not
+/// break the overlay.
 pub(crate) fn service_added(guest: &Guest) {
     let lan = Lan { direct_return: true, ..Lan::new(guest) }.bring_up();
     let heddle = super::stacked::start_af_xdp(&lan);

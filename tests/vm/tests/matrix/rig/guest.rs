@@ -37,8 +37,8 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// Boots a guest, with retries because a boot can hang on an overloaded machine. heddle is not running yet, so a retry cannot hide a
-    /// heddle bug.
+    /// Boots a guest, with retries because a boot can hang on an overloaded machine. heddle is not
+    /// running yet, so a retry cannot hide a heddle bug.
     pub(super) fn boot(machine: Machine) -> Self {
         fs::create_dir_all(LOG_DIRECTORY).unwrap();
         let directory = tempfile::tempdir_in(LOG_DIRECTORY).unwrap();
@@ -81,7 +81,8 @@ impl Guest {
             "uname -r; dmesg -c >/dev/null; modprobe --all {driver} virtio_net; ip netns add container"
         ));
         if self.machine.nic == Nic::Igb {
-            // Works around QEMU's igb model, which turns a `UDP_SEGMENT` batch into IP fragments of one large datagram.
+            // Works around QEMU's igb model, which turns a `UDP_SEGMENT` batch into IP fragments of
+            // one large datagram.
             self.host()
                 .run("for nic in eth0 eth1; do ethtool -K $nic tx-udp-segmentation off; done");
         }
@@ -178,8 +179,9 @@ fn pack_image(machine: Machine, directory: &Path) {
     assert!(status.unwrap().success(), "packing failed: run the tests by tests/vm/run");
 }
 
-/// The QEMU command, with the agent's socket as standard input and the monitor's as standard output. The binary comes from another Debian
-/// suite, so it is run with that suite's dynamic loader and libraries.
+/// The QEMU command, with the agent's socket as standard input and the monitor's as standard
+/// output. The binary comes from another Debian suite, so it is run with that suite's dynamic
+/// loader and libraries.
 fn qemu_command(machine: Machine) -> Command {
     let usr = tools().join("qemu/usr");
     let libraries = usr.join("lib/x86_64-linux-gnu");

@@ -78,7 +78,8 @@ impl<'a> Heddle<'a> {
         assert!(!links.contains("xdp"), "an XDP program is still attached:\n{links}");
     }
 
-    /// The I/O mode of the underlay or the parent in `heddle show ports`. All ports must be serving.
+    /// The I/O mode of the underlay or the parent in `heddle show ports`. All ports must be
+    /// serving.
     pub(crate) fn io_mode(&self) -> Result<String, String> {
         let ports: Vec<Port> = self.show("ports");
         if ports.iter().any(|port| port.state != "serving") {

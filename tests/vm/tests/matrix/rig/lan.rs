@@ -58,7 +58,8 @@ impl<'a> Lan<'a> {
         }
     }
 
-    /// Like [`Lan::new`], with the peer in a namespace of the guest, so that it can use the guest kernel's VLAN, IPIP and ESP support.
+    /// Like [`Lan::new`], with the peer in a namespace of the guest, so that it can use the guest
+    /// kernel's VLAN, IPIP and ESP support.
     pub(crate) fn with_peer_in_guest(guest: &'a Guest) -> Self {
         guest.host().run("ip netns add peer; ip link set eth2 netns peer up");
         let peer = guest.namespace("peer");
@@ -166,13 +167,15 @@ impl<'a> Lan<'a> {
         self.check_traffic(local_ip, self.overlay_address(PEER_LAST_OCTET), self.overlay_mtu());
     }
 
-    /// Checks overlay traffic, and that it is offloaded: the workers handle few packets beyond the `handshakes` SYNs and SYN-ACKs.
+    /// Checks overlay traffic, and that it is offloaded: the workers handle few packets beyond the
+    /// `handshakes` SYNs and SYN-ACKs.
     #[track_caller]
     pub(crate) fn check_offloaded_overlay(&self, heddle: &Heddle, handshakes: u64) {
         heddle.wait_for_offload(100 + handshakes, || self.check_overlay());
     }
 
-    /// Checks that the container on the parent device is reachable, and that the host still receives its own traffic.
+    /// Checks that the container on the parent device is reachable, and that the host still
+    /// receives its own traffic.
     #[track_caller]
     pub(crate) fn check_parent(&self) {
         self.check_traffic(self.container_address(), self.peer_address(), self.mtu);
@@ -194,7 +197,8 @@ impl<'a> Lan<'a> {
         self.check_overlay();
     }
 
-    /// Checks heddle's I/O mode: zero-copy if the driver supports it, and otherwise the requested mode or a fallback with a stated reason.
+    /// Checks heddle's I/O mode: zero-copy if the driver supports it, and otherwise the requested
+    /// mode or a fallback with a stated reason.
     #[track_caller]
     pub(crate) fn check_mode(&self, heddle: &Heddle) {
         let has_zero_copy = self.guest.machine.has_zero_copy()
@@ -207,7 +211,8 @@ impl<'a> Lan<'a> {
         });
     }
 
-    /// Waits until the I/O mode in `heddle show ports` satisfies `is_expected`, and prints the mode next to the test's result.
+    /// Waits until the I/O mode in `heddle show ports` satisfies `is_expected`, and prints the mode
+    /// next to the test's result.
     #[track_caller]
     pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
         let mode = eventually(|| require_mode(heddle.io_mode()?, &is_expected));
@@ -260,7 +265,8 @@ impl<'a> Lan<'a> {
     }
 }
 
-/// Whether the I/O mode is zero-copy. The explanation that follows the mode in parentheses is ignored.
+/// Whether the I/O mode is zero-copy. The explanation that follows the mode in parentheses is
+/// ignored.
 fn is_zero_copy(mode: &str) -> bool {
     mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }

@@ -19,13 +19,17 @@ pub(crate) enum Nic {
     Igb,
     /// virtio-net with two queues.
     Virtio,
-    /// virtio-net with `iommu_platform=on`, so that the driver uses the DMA API, which zero-copy AF_XDP needs.
+    /// virtio-net with `iommu_platform=on`, so that the driver uses the DMA API, which zero-copy
+    /// AF_XDP needs.
     VirtioIommu,
-    /// virtio-net with `ctrl_guest_offloads=off`, so that the guest cannot disable receive offloads.
+    /// virtio-net with `ctrl_guest_offloads=off`, so that the guest cannot disable receive
+    /// offloads.
     VirtioFixedOffloads,
-    /// Like `VirtioFixedOffloads`, without TSO. Only partial checksums cannot be turned off, so XDP runs in skb mode.
+    /// Like `VirtioFixedOffloads`, without TSO. Only partial checksums cannot be turned off, so XDP
+    /// runs in skb mode.
     VirtioFixedChecksums,
-    /// virtio-net with four queues. The driver enables one per CPU, and the others when XDP is attached.
+    /// virtio-net with four queues. The driver enables one per CPU, and the others when XDP is
+    /// attached.
     VirtioSpareQueues,
     E1000e,
     Vmxnet3,
@@ -50,8 +54,9 @@ impl Machine {
         let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.qemu_args());
         for (n, nic) in [self.nic, self.nic, Nic::Virtio].into_iter().enumerate() {
             let (device, queues) = nic.qemu_device();
-            // Offloads are on only for virtio-net, because a physical link carries only complete frames. Given an incomplete inner
-            // checksum, QEMU's hardware NIC models would complete the outer one instead.
+            // Offloads are on only for virtio-net, because a physical link carries only complete
+            // frames. Given an incomplete inner checksum, QEMU's hardware NIC models would complete
+            // the outer one instead.
             let offloads = if nic.driver() == "virtio_net" { "on" } else { "off" };
             let bus = if self.cpus == Cpus::TwoNodes { "node1" } else { "pcie.0" };
             arguments += &format!(

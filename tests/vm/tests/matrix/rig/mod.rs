@@ -7,8 +7,9 @@
 //!                          eth2 ──────── tap2 ─┘
 //! ```
 //!
-//! `eth0` and `eth1` are the NIC under test; only bonds use `eth1`. The kernel that runs the tests may
-//! lack VLANs, IPIP and ESP. For those the peer is a namespace in the guest, behind the virtio NIC `eth2`.
+//! `eth0` and `eth1` are the NIC under test; only bonds use `eth1`. The kernel that runs the tests
+//! may lack VLANs, IPIP and ESP. For those the peer is a namespace in the guest, behind the virtio
+//! NIC `eth2`.
 
 mod guest;
 mod heddle;
@@ -30,7 +31,8 @@ pub(crate) use machine::{Cpus, Kernel, Machine, Nic};
 pub(crate) use session::Session;
 pub(crate) use shell::HANDSHAKES;
 
-/// Runs `case` in a guest of type `machine`. The previous test's guest is reused if it has the same type and that test passed.
+/// Runs `case` in a guest of type `machine`. The previous test's guest is reused if it has the same
+/// type and that test passed.
 pub(crate) fn run(name: &str, machine: Machine, case: fn(&Guest)) {
     static LAST_GUEST: Mutex<Option<Guest>> = Mutex::new(None);
     let mut previous = LAST_GUEST.lock().unwrap_or_else(PoisonError::into_inner);

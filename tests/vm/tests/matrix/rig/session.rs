@@ -7,7 +7,8 @@ use std::{io, thread};
 
 use vm::echo;
 
-/// A TCP connection that exchanges data continuously, so that segments arrive during every change to the NIC.
+/// A TCP connection that exchanges data continuously, so that segments arrive during every change
+/// to the NIC.
 pub(crate) struct Session(Receiver<io::Result<()>>);
 
 impl Session {

@@ -8,7 +8,8 @@ use vm::script;
 use super::guest::AGENT;
 use super::{Guest, eventually};
 
-/// The number of short connections per check. The probability that one of four queues gets none is below 1e-7.
+/// The number of short connections per check. The probability that one of four queues gets none is
+/// below 1e-7.
 const FLOWS: usize = 67;
 
 /// Where a script runs; see the constructors in [`Guest`].
@@ -22,7 +23,8 @@ pub(crate) enum Shell<'a> {
     Wire(&'a Guest),
 }
 
-/// The number of SYNs and SYN-ACKs in [`Shell::check_tcp`]. They take the slow path if conntrack has to track their connections.
+/// The number of SYNs and SYN-ACKs in [`Shell::check_tcp`]. They take the slow path if conntrack
+/// has to track their connections.
 pub(crate) const HANDSHAKES: u64 = 2 * (FLOWS as u64 + 1);
 
 impl Shell<'_> {

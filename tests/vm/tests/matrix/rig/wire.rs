@@ -7,7 +7,8 @@ use std::{process, thread};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use vm::{echo, script};
 
-/// An unnamed network namespace, which the kernel removes when the test process exits, even after a crash.
+/// An unnamed network namespace, which the kernel removes when the test process exits, even after a
+/// crash.
 pub(super) struct Wire(File);
 
 impl Wire {

@@ -36,7 +36,8 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     client.write_tls(&mut client_hello).unwrap();
     let try_handshake = || {
         let (mut stream, mut kind) = (connect(1, to), [0]);
-        // The server has answered if its first byte is 22, the TLS content type of a handshake record (RFC 8446, 5.1).
+        // The server has answered if its first byte is 22, the TLS content type of a handshake
+        // record (RFC 8446, 5.1).
         stream.write_all(&client_hello).is_ok()
             && stream.read_exact(&mut kind).is_ok()
             && kind == [22]
@@ -65,7 +66,8 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     first.init(16);
     let to = first.node_info(16).address;
     let udp_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    // Half of the clients send garbage, and the others start a maximum-size handshake record and stall.
+    // Half of the clients send garbage, and the others start a maximum-size handshake record and
+    // stall.
     let start_client = |number: usize| {
         let mut stream = connect(u8::try_from(number % 200).unwrap(), to);
         let payload = [&[0x43; 257][..], &[0x16, 3, 1, 0x40, 0, 1]][number % 2];
@@ -78,7 +80,8 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     };
     let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(start_client).collect();
     second.join(16, first.token(Role::Worker), &first).unwrap();
-    // The manager accepted the flood's connections before the joining host's, so it has already closed those beyond the limit.
+    // The manager accepted the flood's connections before the joining host's, so it has already
+    // closed those beyond the limit.
     let is_still_open = |mut stream: &TcpStream| {
         let result = stream.read_to_end(&mut Vec::new());
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use super::*;
 use crate::rpc::paths::NODE_INFO_PATH;
 
-/// The tests share the address of `localhost`, so each has its own ports. They are below the ephemeral range, from which the kernel
-/// assigns ports to concurrent tests.
+/// The tests share the address of `localhost`, so each has its own ports. They are below the
+/// ephemeral range, from which the kernel assigns ports to concurrent tests.
 const JOIN_PORT: u16 = 27_946;
 const MOVED_PORTS: [u16; 3] = [27_947, 27_948, 27_949];
 
