@@ -24,7 +24,8 @@ keys! {
     /// What the service's name resolves to: its virtual IP addresses (vip), or the addresses of all
     /// backends (dnsrr).
     mode: Mode = Mode::FORMAT, default: "vip", json: service.mode;
-    /// Virtual IP addresses. Allocated automatically by default, but required on overlay networks.
+    /// Virtual IP addresses. Allocated automatically by default. In an overlay network they are
+    /// required, unless the service is created at run time in a cluster.
     vip: IpAddr = list(&ADDRESS), default: [], json: text::non_empty_list(&service.vips);
     /// Ports of the service: at least one, unless the mode is dnsrr.
     ports: Table = tables(&LISTENER),

@@ -314,7 +314,8 @@ fn omitted_keys_equal_their_documented_defaults() {
 #[test]
 fn json_schema_accepts_the_examples_in_the_docs_and_fuzz_corpus() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-    let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
+    let parts = ["guide", "reference"].map(|part| fs::read_dir(format!("{root}/docs/{part}")));
+    let pages = parts.into_iter().flat_map(Result::unwrap).map(|page| page.unwrap().path());
     let all_pages = pages.chain([format!("{root}/README.md").into()]);
     let markdown: String = all_pages.map(|page| fs::read_to_string(page).unwrap()).collect();
     let toml_blocks =
