@@ -65,8 +65,8 @@ pub fn is_attachment(endpoint: &str) -> bool {
     is_generated(endpoint, &[CNI_PREFIX, PODMAN_PREFIX])
 }
 
-/// Whether Docker's driver has created an endpoint. The engine describes its container only after
-/// it has started.
+/// Whether Docker's driver has created an endpoint or a network. The engine describes a container
+/// only after it has started.
 pub fn is_of_docker(endpoint: &str) -> bool {
     is_generated(endpoint, &["docker-"])
 }

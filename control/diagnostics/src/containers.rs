@@ -135,6 +135,16 @@ pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerE
     all_attachments(model).filter(has_name).collect()
 }
 
+/// The port of the container `name` if it has exactly one on this host, or else `name`.
+pub(crate) fn port_name<'m>(model: &'m Model, name: &'m str) -> &'m str {
+    let mut attachments = find_endpoints(model, name);
+    attachments.retain(|attachment| model.port(attachment.endpoint).is_some());
+    match &attachments[..] {
+        [only] => only.endpoint,
+        _ => name,
+    }
+}
+
 fn is_port_or_service_name(model: &Model, name: &str) -> bool {
     model.port(name).is_some() || model.services.contains_key(name)
 }

@@ -76,7 +76,10 @@ struct NodeStatus {
 }
 
 pub(crate) async fn describe(socket: &Path) -> Option<String> {
-    let Info { server_version, swarm } = get_json(&AsyncClient::at(socket), "/info").await.ok()?;
+    let Ok(Info { server_version, swarm }) = get_json(&AsyncClient::at(socket), "/info").await
+    else {
+        return socket.exists().then(|| "Docker, which is down or closed to this user".to_owned());
+    };
     let role = match (&*swarm.local_node_state, swarm.control_available) {
         ("active", true) => ", swarm manager",
         ("active", false) => ", swarm worker",

@@ -141,8 +141,8 @@ mod tests {
             Check::new("kernel", "tun").ok("available"),
             Check::new("port", "tcp/80").fail("used by a\nb\x1b[2J\u{202e}", "stop \"it\""),
         ];
-        let expected = r#"ok       kernel tun   available
-FAILED   port tcp/80  used by a\nb\u{1b}[2J\u{202e}. Fix: stop "it"
+        let expected = r#"FAILED   port tcp/80  used by a\nb\u{1b}[2J\u{202e}. Fix: stop "it"
+ok       kernel tun   available
 
 1 ok, 0 with warnings, 1 failed, 0 skipped
 "#;

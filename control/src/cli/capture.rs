@@ -10,6 +10,7 @@ use std::time::Duration;
 use api::query;
 use api::secrets::Secrets;
 use client::Client;
+use diagnostics::containers::Labels;
 use diagnostics::trace::FrameSummary;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionOption;
@@ -37,7 +38,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
         write_keys(client, path)?;
     }
     let mut blocks = BlockSplitter::default();
-    let mut reader = BlockReader::default();
+    let mut reader = BlockReader { names: super::names::fetch(client), ..BlockReader::default() };
     let result = client.until_interrupted("/v1/capture", &query_string(arguments), |chunk| {
         blocks.push_chunk(chunk);
         while let Some(block) = blocks.next_block() {
@@ -130,6 +131,8 @@ impl BlockSplitter {
 #[derive(Default)]
 struct BlockReader {
     parser: Option<PcapNgParser>,
+    /// As of the capture's start.
+    names: Labels,
     frame_count: u64,
     missed_count: u64,
     comments: Vec<String>,
@@ -151,7 +154,10 @@ impl BlockReader {
             return Ok(());
         };
         match parser.next_block(block).map_err(Failure::version_mismatch)?.1 {
-            Block::EnhancedPacket(frame) => print(summary_line(&frame, &port_name(parser, &frame))),
+            Block::EnhancedPacket(frame) => {
+                let port = self.names.replace(&port_name(parser, &frame));
+                print(summary_line(&frame, &port))
+            }
             Block::InterfaceStatistics(statistics) => {
                 self.has_statistics = true;
                 for option in &statistics.options {

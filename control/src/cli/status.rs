@@ -135,12 +135,13 @@ fn section<const N: usize>(
 ) -> String {
     let count = rows.len();
     let mut table = Table::new(&columns, "");
-    for row in rows.take(MAX_ROWS) {
+    let shown = if count == MAX_ROWS + 1 { count } else { MAX_ROWS };
+    for row in rows.take(shown) {
         table.row(row);
     }
     match count {
         0 => String::new(),
-        1..=MAX_ROWS => table.to_string(),
+        _ if count <= shown => table.to_string(),
         _ => format!("{table}and {} more: heddle show {topic}\n", count - MAX_ROWS),
     }
 }

@@ -19,7 +19,10 @@ fn commands_and_the_log_use_dockers_names() {
     });
     host.run("docker network create -d heddle --ipv6 web && docker network create -d heddle --internal back_end");
     host.retry("heddle network inspect web && heddle network inspect back_end");
+    // The guest must not get the address that Docker gives to the next container.
+    host.run("heddle guest create vm1 --network web");
     host.run("docker run -d --name db --network web web");
+    host.run("heddle endpoint rm vm1");
     host.run("docker run -d --name api --network web --network back_end -p 8080:80 web");
     host.retry("heddle endpoint inspect api.web && heddle endpoint inspect api.back_end");
     assert_contains(&host.error_of("heddle endpoint inspect api"), "api.back_end");
@@ -44,6 +47,9 @@ fn commands_and_the_log_use_dockers_names() {
     assert!(status.lines().count() <= 24, "{status}");
     assert_eq!(host.run("heddle show drops"), "nothing was dropped");
     check_tables(host);
+    host.run("docker exec -d api ping -c 50 -i 0.1 db");
+    assert_contains(&host.run("timeout 20 heddle capture db icmp --count 2"), " db in, ");
+    assert_contains(&host.run("timeout 20 heddle trace port db --count 1"), "db in web");
 
     host.run("docker rm --force db");
     host.retry("heddle status | grep '^- service front: no backend is ready'");

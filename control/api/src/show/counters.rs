@@ -312,7 +312,7 @@ mod tests {
             stations: 0,
             meanings: descriptions::all_descriptions(),
         };
-        let text = view.table().to_string();
+        let text = format!("{:#}", view.table());
         let lines: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().take(3).collect()).collect();
         let expected = [

@@ -358,7 +358,7 @@ mod tests {
         }));
         let counts: Vec<_> = view.services.iter().map(|row| row.backends[0].connections).collect();
         assert_eq!(counts, [2, 1]);
-        let table = view.table().to_string();
+        let table = format!("{:#}", view.table());
         assert!(table.contains("0.0.0.0:6000-6099 host"), "{table}");
         assert_eq!(table.matches("10.0.9.65:5000-5099").count(), 2, "{table}");
     }

@@ -16,9 +16,10 @@ fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
     changes.map(make_row).into_iter().collect()
 }
 
+/// The output with `--all`.
 #[track_caller]
 fn render(topic: Topic, body: Value) -> String {
-    topic.shown(body).unwrap().to_string()
+    format!("{:#}", topic.shown(body).unwrap())
 }
 
 #[test]
@@ -43,7 +44,16 @@ b     web      file    memory       02:42:0a:00:09:41  -                        
 c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
 d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
 ";
-    assert_eq!(render(Topic::Ports, json!({ "ports": rows(port, changes) })), expected);
+    let body = json!({ "ports": rows(port, changes) });
+    assert_eq!(render(Topic::Ports, body.clone()), expected);
+    let short = "\
+PORT  NETWORK  ADDRESSES                   RX PACKETS  TX PACKETS  DROPS  STATE
+a     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving
+b     web      -                                    1          12      0  waiting: no namespace
+c     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving
+d     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving, but its MTU is 67
+";
+    assert_eq!(Topic::Ports.shown(body).unwrap().to_string(), short);
 }
 
 #[test]

@@ -22,6 +22,7 @@ use switch::Switch;
 use switch::plane::sum;
 use thiserror::Error;
 
+use crate::containers;
 use crate::trace::{describe_drop, parse_filter};
 use pcapng::{Pcapng, Statistics};
 
@@ -107,7 +108,10 @@ impl Capture {
         let filter = parse_filter(&[&request.filter], model)?;
         let selected_port = match request.port.as_str() {
             ALL_PORTS => None,
-            name => Some(find_port(switch, name).ok_or(FilterError::NoPort(name.to_owned()))?),
+            name => {
+                let port = find_port(switch, containers::port_name(model, name));
+                Some(port.ok_or(FilterError::NoPort(name.to_owned()))?)
+            }
         };
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });

@@ -36,7 +36,8 @@ pub enum RequestError {
     Ambiguous(String, Vec<String>),
     /// The destination name is neither an endpoint nor a service.
     #[error(
-        "network `{1}` has no endpoint or service `{0}` with an address: specify an IP address"
+        "network `{1}` has no endpoint or service `{0}` with an address: attach both ends to one \
+         network, or specify an IP address"
     )]
     NoReceiver(String, String),
     /// The destination has no port.

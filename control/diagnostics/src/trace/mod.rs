@@ -140,12 +140,7 @@ fn frame_kind_name(kind: Kind) -> &'static str {
 /// Parses a packet filter. A `port` condition can name a port of `model`, or a container that has a
 /// single port.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
-    let container_port = |name: &str| {
-        let attachments = containers::find_endpoints(model, name);
-        let mut ports = attachments.iter().filter_map(|attachment| model.port(attachment.endpoint));
-        ports.next().filter(|_| ports.next().is_none())
-    };
-    config::parse_filter(words, &|name| model.port(name).or_else(|| container_port(name)))
+    config::parse_filter(words, &|name| model.port(containers::port_name(model, name)))
 }
 
 #[cfg(test)]

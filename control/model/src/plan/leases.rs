@@ -99,12 +99,24 @@ impl Planner<'_> {
         for family in [Family::V4, Family::V6] {
             let leased_addresses = self.leased_ips.get(&port.name).into_iter().flatten();
             let network = self.next.model.networks.get(&port.network).into_iter();
-            let subnets = network.flat_map(|network| &network.spec.subnets);
-            let has_subnet = has_family(subnets.map(|subnet| &subnet.prefix), family);
-            if port.is_given(family) && has_subnet && !has_family(leased_addresses, family) {
-                let result = self.next.ipam.allocate(&port.network, family, &port.name, self.now);
-                self.record_lease(&port.name, None, result);
+            let mut subnets =
+                network.flat_map(|network| &network.spec.subnets).map(|subnet| subnet.prefix);
+            let Some(subnet) = subnets.find(|subnet| has_family(std::iter::once(subnet), family))
+            else {
+                continue;
+            };
+            if !port.is_given(family) || has_family(leased_addresses, family) {
+                continue;
             }
+            let ipam = &mut self.next.ipam;
+            // Docker's IPAM would give the lowest free address to its next container too.
+            let result = if config::container::is_of_docker(&port.network) {
+                ipam.allocate_last_in(&port.network, subnet, &port.name, self.now)
+                    .or_else(|_| ipam.allocate(&port.network, family, &port.name, self.now))
+            } else {
+                ipam.allocate(&port.network, family, &port.name, self.now)
+            };
+            self.record_lease(&port.name, None, result);
         }
     }
 

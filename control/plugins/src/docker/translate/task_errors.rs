@@ -28,7 +28,9 @@ pub(super) fn report(name: &str, tasks: &[&Task], problems: &mut Problems) {
     for Task { status, node, .. } in latest_by_replica.into_values() {
         let mentions = |words: [&str; 2]| words.iter().any(|word| status.err.contains(word));
         let fix = if mentions(MISSING_PLUGIN) {
-            "run `heddle setup` and start heddle on each node that may run it".to_owned()
+            "run `heddle setup` and start heddle on each node that may run it; the swarm notices \
+             that within 20 s"
+                .to_owned()
         } else if mentions(DRIVER_METHODS) {
             format!("remove that cause; `heddle doctor` on the node {node} may name it")
         } else {
