@@ -131,7 +131,7 @@ impl Switch {
                 std::slice::from_mut(packet),
                 verdicts,
             );
-            if let Some(verdict) = verdicts.last() {
+            if let Some((missed, verdict)) = missed.as_ref().zip(verdicts.last()) {
                 installer.install_after_miss(
                     &mut self.state,
                     self.tables.current(),

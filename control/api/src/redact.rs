@@ -18,6 +18,9 @@ const RULE_PLACEHOLDER: &str = "label:hidden=";
 pub(crate) fn response(mut response: ApiResponse) -> ApiResponse {
     if let Some(Value::Object(object)) = response.json_mut() {
         object.remove(Selectors::KEY);
+        if let Some(Value::Object(container)) = object.get_mut("container") {
+            container.remove("unconfirmed_labels");
+        }
         if let Some(Value::Array(aliases)) = object.get_mut("aliases") {
             aliases.retain(|alias| !alias.as_str().is_some_and(is_label));
         }

@@ -473,9 +473,10 @@ pub(crate) fn apply_translation<T: Trace>(
 ) {
     let Connection { service, backend, .. } = *connection;
     state.trace::<T>(|| TraceEvent::Balanced { service, backend });
-    let l2 = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2);
+    if let Some(&mut l2) = header_mut::<ethernet::Header>(packet, 0) {
+        state.translated = Some(Translated { headers: flow.headers, l2, old_tuple: flow.tuple });
+    }
     rewrite(packet, &flow.headers, &flow.tuple, &ends);
-    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old_tuple: flow.tuple });
 }
 
 #[derive(Clone, Copy)]

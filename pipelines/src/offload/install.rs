@@ -115,7 +115,9 @@ impl Installer {
             let mut miss = self.parse_miss(tables, packet);
             let (Continue(verdict) | Break(verdict)) =
                 self.process_miss(state, tables, &mut miss, packet);
-            self.install_after_miss(state, tables, miss, verdict, packet);
+            if let Some(miss) = &miss {
+                self.install_after_miss(state, tables, miss, verdict, packet);
+            }
             verdicts.push(verdict);
         }
     }
@@ -140,9 +142,10 @@ impl Installer {
         if is_cached
             && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)
         {
-            if let Some(missed) = missed.take() {
+            if let Some(missed) = missed {
                 self.record_unsent_packet(&missed.segment.fields);
             }
+            *missed = None;
             return Continue(Verdict::Forward(egress));
         }
         if let Some(missed) = missed {
@@ -215,11 +218,10 @@ impl Installer {
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        missed: Option<Miss>,
+        miss: &Miss,
         verdict: Verdict,
         packet: &Packet,
     ) {
-        let Some(miss) = &missed else { return };
         let Segment { fields, tcp_flags, .. } = miss.segment;
         let hash = self.record_unsent_packet(&fields);
         let Verdict::Forward(egress) = verdict else { return };

@@ -18,7 +18,7 @@ fn a_program_of_no_declared_package_cannot_be_run() {
         "sh",
         "-ec",
         script,
-        concat!(env!("CARGO_MANIFEST_DIR"), "/restrict"),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/support/restrict"),
     ]);
     let output = stdout_of(command.env_remove("HEDDLE_RESTRICTED"));
     assert!(output.starts_with("ran\nhidden\nethtool version"), "{output}");

@@ -28,7 +28,8 @@ fn commands_and_the_log_use_dockers_names() {
     assert_contains(&host.error_of("heddle endpoint inspect api"), "api.back_end");
     host.run("heddle endpoint update db --acl 'allow tcp from api port 80; allow icmp'");
     host.run("heddle service create front --network web --port 8081:80 --backend db");
-    host.run("docker exec api wget -qO- db && heddle service inspect api.web-0");
+    host.run("docker exec api wget -qO- $(docker inspect -f {{.NetworkSettings.Networks.web.IPAddress}} db)");
+    host.run("heddle service inspect api.web-0");
     assert_contains(&host.error_of("heddle network rm web"), "db");
 
     let status = host.run("heddle status");
@@ -47,7 +48,7 @@ fn commands_and_the_log_use_dockers_names() {
     assert!(status.lines().count() <= 24, "{status}");
     assert_eq!(host.run("heddle show drops"), "nothing was dropped");
     check_tables(host);
-    host.run("docker exec -d api ping -c 50 -i 0.1 db");
+    host.run("docker exec -d api ping -4 -c 100 -i 0.1 db");
     assert_contains(&host.run("timeout 20 heddle capture db icmp --count 2"), " db in, ");
     assert_contains(&host.run("timeout 20 heddle trace port db --count 1"), "db in web");
 

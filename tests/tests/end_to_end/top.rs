@@ -117,9 +117,8 @@ fn show_watch_prints_rates() {
     let rates = eventually("a rate", || {
         testbed.can_ping("a", "b", V4);
         let row = lines.find_map(|line| line.ok().filter(|line| line.starts_with("a ")))?;
-        // Skips the nine words before the counters: name, network, origin, device in netns, MAC and
-        // two addresses.
-        let cells: Vec<&str> = row.split_whitespace().skip(9).collect();
+        // Skips the name, the network and two addresses.
+        let cells: Vec<&str> = row.split_whitespace().skip(4).collect();
         (cells[1] != "-" && cells[1] != "0").then(|| cells[1].to_owned())
     });
     assert!(rates.parse::<f64>().unwrap() > 0.0, "{rates}");

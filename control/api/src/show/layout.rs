@@ -1,5 +1,5 @@
-//! Fits text and tables into the width of a terminal. No word is split or cut, so very long names
-//! can exceed it.
+//! Fits text and tables into the width of a terminal. A table's words are split only if it cannot
+//! fit otherwise.
 
 use dataplane::columns::{Column, GAP};
 use textwrap::{Options, WordSplitter};
@@ -10,7 +10,7 @@ const MIN_WRAPPED_WIDTH: usize = 16;
 
 /// A paragraph whose further lines are indented, with a final line break.
 pub fn wrap(text: &str) -> String {
-    textwrap::fill(text, options(WIDTH).subsequent_indent("  ")) + "\n"
+    textwrap::fill(text, options(WIDTH).break_words(false).subsequent_indent("  ")) + "\n"
 }
 
 /// Continues the cells of the widest columns in further rows.
@@ -43,15 +43,20 @@ fn widths(columns: &[Column], rows: &[Vec<String>]) -> Vec<usize> {
             .push(cells().map(|cell| cell.chars().count()).fold(column.heading.len(), usize::max));
         minimums.push(words.map(|word| word.chars().count()).fold(MIN_WRAPPED_WIDTH, usize::max));
     }
-    while widths.iter().map(|width| width + GAP.len()).sum::<usize>() > WIDTH + GAP.len() {
-        let wrappable =
-            widths.iter_mut().zip(&minimums).filter(|(width, minimum)| **width > **minimum);
-        let Some((widest, _)) = wrappable.max() else { break };
-        *widest -= 1;
-    }
+    shrink(&mut widths, &minimums);
+    shrink(&mut widths, &vec![MIN_WRAPPED_WIDTH; columns.len()]);
     widths
 }
 
+fn shrink(widths: &mut [usize], minimums: &[usize]) {
+    while widths.iter().map(|width| width + GAP.len()).sum::<usize>() > WIDTH + GAP.len() {
+        let wrappable =
+            widths.iter_mut().zip(minimums).filter(|(width, minimum)| **width > **minimum);
+        let Some((widest, _)) = wrappable.max() else { break };
+        *widest -= 1;
+    }
+}
+
 fn options(width: usize) -> Options<'static> {
-    Options::new(width).break_words(false).word_splitter(WordSplitter::NoHyphenation)
+    Options::new(width).word_splitter(WordSplitter::NoHyphenation)
 }

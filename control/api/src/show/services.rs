@@ -156,6 +156,12 @@ impl View {
             let backends = listener.backends.iter().map(Some).chain(empty_row);
             backends.map(move |backend| (listener, backend))
         });
+        let published = self
+            .services
+            .iter()
+            .filter(|listener| listener.published.is_some() && listener.address.is_some());
+        let published =
+            std::collections::BTreeSet::from_iter(published.map(|listener| &listener.service));
         Table::builder(rows, "no services")
             .left("network", |(listener, _)| &listener.network)
             .left("service", |(listener, _)| &listener.service)
@@ -171,6 +177,10 @@ impl View {
             .left("health", |(_, backend)| or_dash(backend.and_then(|b| b.health.as_ref())))
             .right("connections", |(_, backend)| or_dash(backend.map(|b| b.connections)))
             .details(&["origin", "target", "weight"])
+            // A container's published port has another row, with the host's address.
+            .internal_if(|(listener, _)| {
+                listener.address.is_none() && published.contains(&listener.service)
+            })
             .build()
     }
 }
