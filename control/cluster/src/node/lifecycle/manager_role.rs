@@ -37,6 +37,8 @@ impl LocalNode {
         let Some(manager) = self.handler.manager() else {
             if needs_raft {
                 self.start_raft().await?;
+                // A poll of this host may have failed before, and the stored view may be outdated.
+                self.restart_view_polling();
             } else if self.credentials.lost_revision.is_some() {
                 self.delete_raft_log().await;
             }
