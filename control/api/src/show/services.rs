@@ -1,6 +1,6 @@
 //! `show services`: each service's addresses and ports, and the state and health of its backends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -160,8 +160,7 @@ impl View {
             .services
             .iter()
             .filter(|listener| listener.published.is_some() && listener.address.is_some());
-        let published =
-            std::collections::BTreeSet::from_iter(published.map(|listener| &listener.service));
+        let published = BTreeSet::from_iter(published.map(|listener| &listener.service));
         Table::builder(rows, "no services")
             .left("network", |(listener, _)| &listener.network)
             .left("service", |(listener, _)| &listener.service)

@@ -125,6 +125,7 @@ impl Switch {
         self.check_result(service, backend)
     }
 
+    #[cfg(any(test, feature = "testing"))]
     #[deprecated = "use `inject_result`"]
     pub fn tell(&self, service: &str, backend: &BackendTarget, finding: CheckResult) {
         self.inject_result(service, backend, finding)
