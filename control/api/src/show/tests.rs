@@ -38,11 +38,11 @@ fn ports_are_sorted_and_shown_with_their_state() {
     let changes =
         [waiting_port, json!({}), json!({ "name": "c", "io": "af_packet" }), low_mtu_port];
     let expected = "\
-PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
-a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
-b     web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace
-c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
-d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
+PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE                       I/O
+a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving                     -
+b     web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace       -
+c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving                     af_packet
+d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving, but its MTU is 67  af_packet
 ";
     let body = json!({ "ports": rows(port, changes) });
     assert_eq!(render(Topic::Ports, body.clone()), expected);
@@ -84,11 +84,11 @@ fn networks_are_shown_with_their_vlans_and_flags() {
         [plain_network, json!({ "name": "web", "subnets": subnets }), vlan_network, trunk_network],
     );
     let expected = "\
-NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS
-plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source
-web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -
-lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -
-all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source
+NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS                           HOST ROUTES
+plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source  -
+web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -                               -
+lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -                               -
+all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source                      -
 ";
     assert_eq!(render(Topic::Networks, json!({ "networks": networks })), expected);
 }

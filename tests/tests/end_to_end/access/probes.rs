@@ -49,7 +49,8 @@ impl Prober {
     /// Starts new UDP flows, as a program does after a DNS lookup.
     pub(super) fn open_socket(&mut self, source: usize, destination: IpAddr) {
         self.socket_count += 1;
-        let socket = self.sources[source].bind_udp(("::", 40_000 + self.socket_count));
+        // Below the ephemeral range, in which any other socket may have the port.
+        let socket = self.sources[source].bind_udp(("::", 20_000 + self.socket_count));
         socket.set_nonblocking(true).unwrap();
         self.sockets.insert((source, destination), socket);
     }

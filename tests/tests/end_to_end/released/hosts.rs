@@ -185,8 +185,8 @@ impl HostPair {
         .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
         retry("the metrics", || {
             // Sends a malformed IGMP message, so that the drop metric of heddle's host stack has a
-            // sample.
-            self.db.sh("echo malformed | socat -u - IP4-SENDTO:224.0.0.22:2");
+            // sample. It has the type of a version 3 report, since unknown types are forwarded.
+            self.db.sh(r"printf '\042malformed' | socat -u - IP4-SENDTO:224.0.0.22:2");
             for (socket, destination) in &probes {
                 let _ = socket.send_to(b"probe", destination);
             }
