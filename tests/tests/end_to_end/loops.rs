@@ -1,6 +1,7 @@
 //! Detection of a bridging loop behind two ports, and of a real MAC move.
 
 use perf::lab::traffic::ping::ping;
+use pipelines::bridge::lan::NOTICE_GROUP;
 use pipelines::tables::fdb::HOLD;
 use tests::prelude::*;
 
@@ -12,7 +13,8 @@ const UNUSED_ADDRESS: &str = "10.200.1.250";
 const LOOP_DEVICE: &str = "far-m";
 
 /// A Linux bridge joins the ports `l` and `m`, so flooded frames return through both. heddle damps
-/// the loop and reports the MACs. After the loop is removed, a damped MAC can move.
+/// the loop and reports the MACs. It blocks a port once the bridge passes its loop probes too.
+/// After the loop is removed, a damped MAC can move.
 #[test]
 fn a_bridging_loop_is_damped_and_reported() {
     let storm = "limits = { storm = \"2000pps\" }";
@@ -25,6 +27,15 @@ fn a_bridging_loop_is_damped_and_reported() {
 
     let netns_l = testbed.container("l").netns_name().to_owned();
     testbed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
+    let drop_probes = format!(
+        "table bridge probes {{
+             chain forward {{
+                 type filter hook forward priority 0
+                 ether daddr {NOTICE_GROUP} drop
+             }}
+         }}"
+    );
+    testbed.netns("l").sh(&format!("nft '{drop_probes}'"));
     add_bridge(testbed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
@@ -50,6 +61,13 @@ fn a_bridging_loop_is_damped_and_reported() {
     });
     assert!(testbed.drops("damped") > 0 && testbed.drops("misplaced") > 0);
     assert!(reaches_b(&testbed, &guest), "while there is a loop");
+
+    testbed.netns("l").exec("nft delete table bridge probes");
+    wait_until("a port is blocked", || {
+        guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
+        testbed.drops("loop") > 0
+    });
+    assert!(reaches_b(&testbed, &guest), "while a port is blocked");
 
     testbed.netns("l").exec("ip link delete br0");
     guest.exec(&format!("ip link delete {DEVICE}"));
