@@ -97,8 +97,8 @@ pub(super) struct Compare {
     /// side. The tables packets and vpp take N longer rounds.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
-    /// In the tables packets, docker, apps and vpp, measure only the rows whose name contains TEXT,
-    /// such as `encrypted` or `Redis`; repeatable.
+    /// In the tables packets, docker, firewall, pods, apps and vpp, measure only the rows whose
+    /// name contains TEXT, such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
     rows: Vec<String>,
     /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: the first

@@ -73,11 +73,16 @@ impl Selection {
     }
 }
 
-/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker`
-/// and `vpp`.
+/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker`,
+/// `firewall`, `pods` and `vpp`.
 pub fn row_names() -> impl Iterator<Item = String> {
     let vpp_rows = vpp::WORKLOADS.map(str::to_owned);
-    packets::row_names().chain(app_rows()).chain(docker::row_names()).chain(vpp_rows)
+    packets::row_names()
+        .chain(app_rows())
+        .chain(docker::row_names())
+        .chain(docker::firewall::row_names())
+        .chain(pods::row_names())
+        .chain(vpp_rows)
 }
 
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;

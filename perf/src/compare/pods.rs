@@ -36,7 +36,17 @@ const TRAFFIC_CASES: [(&str, usize, bool); 4] = [
     ("ClusterIP, one node", 0, true),
     ("ClusterIP, two nodes", 1, true),
 ];
+const NEW_POD_ROW: &str = "a new pod";
 const MIN_SPEED_RATIO: f64 = 0.95;
+
+pub(super) fn row_names() -> impl Iterator<Item = String> {
+    let rows_of = |(path, _, _)| WORKLOADS.map(|workload| row_name(path, workload));
+    TRAFFIC_CASES.into_iter().flat_map(rows_of).chain([NEW_POD_ROW.to_owned()])
+}
+
+fn row_name(path: &str, workload: SocketWorkload) -> String {
+    format!("{path}: {}", workload.name())
+}
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(
@@ -60,7 +70,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     }
     for (path, node, is_service) in TRAFFIC_CASES {
         for workload in WORKLOADS {
-            let row_name = format!("{path}: {}", workload.name());
+            let row_name = row_name(path, workload);
+            if !context.selection.includes(&row_name) {
+                continue;
+            }
             for index in context.run_order(systems.len()) {
                 let (name, _, [client, servers @ ..]) = &systems[index];
                 let address = if is_service { cluster_ip(node) } else { servers[node].address };
@@ -71,6 +84,9 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             table.set_target(&row_name, workload.quantity(), KERNEL_BASELINE, MIN_SPEED_RATIO);
         }
     }
+    if !context.selection.includes(NEW_POD_ROW) {
+        return Ok(());
+    }
     for index in context.run_order(systems.len()) {
         let (name, network, [.., remote]) = &systems[index];
         let container = context.lab.container(&context.unique_name("pod"))?;
@@ -78,10 +94,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         network.run_plugin("ADD", 0, &container)?;
         container.time_to_reply(remote.address, TIMEOUT, context.cancel)?;
         let ready_ms = started.elapsed().as_secs_f64() * 1e3;
-        table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, ready_ms));
+        table.add(NEW_POD_ROW, name, Reading::new("ready after", "ms", Better::Lower, ready_ms));
         network.run_plugin("DEL", 0, &container)?;
     }
-    table.set_target("a new pod", "ready after", KERNEL_BASELINE, 1.0);
+    table.set_target(NEW_POD_ROW, "ready after", KERNEL_BASELINE, 1.0);
     Ok(())
 }
 

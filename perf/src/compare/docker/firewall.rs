@@ -32,6 +32,10 @@ services:
           acl: allow tcp from client port 5200; allow udp from client port 5200
 "#;
 
+pub(in crate::compare) fn row_names() -> impl Iterator<Item = String> {
+    IPV4_WORKLOADS.into_iter().map(SocketWorkload::name).chain([DNS_ROW]).map(str::to_owned)
+}
+
 pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     context.show_progress("starting Docker Engines");
     let start = |driver| Hosts::start(context, driver, false);
@@ -53,6 +57,9 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
     );
 
     for workload in IPV4_WORKLOADS {
+        if !context.selection.includes(workload.name()) {
+            continue;
+        }
         context.show_progress(workload.name());
         if workload == SocketWorkload::Connections && !context.options.quick {
             for (_, project, _) in &subjects {
@@ -73,6 +80,9 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
             (WITHOUT_RULES, 0.98)
         };
         table.set_target(workload.name(), workload.quantity(), baseline, target);
+    }
+    if !context.selection.includes(DNS_ROW) {
+        return Ok(());
     }
     let mut serial = 0;
     for index in context.run_order(subjects.len()) {
