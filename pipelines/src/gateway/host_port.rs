@@ -112,16 +112,12 @@ fn forward_from_kernel<T: Trace>(
     }
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
     too_big::answer::<T>(state, from, (egress, to), packet)?;
-    if matches!(to.role, Role::Tunnel(_)) {
-        match client_mac {
-            // Restore the client's source MAC address, so that the peer treats the packet as one
-            // that the client has sent directly.
-            Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
-            None if !allows_remote_kernel(tables, from) => {
-                return Break(Verdict::Drop(drops::NO_ROUTE));
-            }
-            None => {}
-        }
+    if let Some(mac) = client_mac {
+        // Restore the client's source MAC address, as a Linux bridge does. A peer then treats the
+        // packet as the client's own, and flow offload can derive the headers of the reply.
+        set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]);
+    } else if matches!(to.role, Role::Tunnel(_)) && !allows_remote_kernel(tables, from) {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     Break(Verdict::Forward(egress))
 }
