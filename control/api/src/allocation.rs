@@ -27,7 +27,6 @@ const RECLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same if no host has a block left. Some may have just split theirs.
 const SHORT_RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-const CONNTRACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Api {
     pub(crate) async fn allocate_for_object(
@@ -36,7 +35,7 @@ impl Api {
         body: &mut Value,
     ) -> Result<(), ApiResponse> {
         if kind == Kind::Endpoint {
-            self.await_released_addresses(body).await;
+            self.await_released_addresses(body).await?;
         }
         let mut last_request = None;
         let mut repeats = 0;
@@ -59,17 +58,6 @@ impl Api {
             }
         }
         Ok(())
-    }
-
-    /// Waits until the previous owners of an endpoint's addresses have no entries in the kernel's
-    /// conntrack table. The change itself would block all other requests meanwhile.
-    async fn await_released_addresses(&self, body: &Value) {
-        let Ok(endpoint) = config::Port::from_json(body.clone()) else { return };
-        for address in &endpoint.addresses {
-            while self.daemon.borrow_mut().is_releasing(address.ip) {
-                sleep(CONNTRACK_POLL_INTERVAL).await;
-            }
-        }
     }
 
     /// Removes a network through the cluster's managers. Returns false if the network does not

@@ -27,6 +27,7 @@
 //! programs.
 #![forbid(unsafe_code)]
 
+mod address_reuse;
 mod allocation;
 mod body;
 mod capture;

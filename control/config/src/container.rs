@@ -10,6 +10,9 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 pub const PODMAN_PREFIX: &str = "podman-";
 /// The prefix of the names of the CNI plugin's endpoints.
 pub const CNI_PREFIX: &str = "cni-";
+/// The prefix of the names of the endpoints that hold an address for Docker until it creates its
+/// own.
+pub const RESERVATION_PREFIX: &str = "docker-holds-";
 /// The maximum number of a container's labels that become selectors, and of its unconfirmed ones.
 /// The first in key order are used.
 pub const MAX_LABELS: usize = 256;

@@ -10,6 +10,7 @@
 //! Events that arrive together make one table update, which recompiles only the services whose
 //! backends they affect. A dead host's records are kept, and take effect again when it returns.
 
+mod address_reuse;
 pub(crate) mod allocations;
 mod awaited;
 pub(crate) mod catalog;

@@ -102,7 +102,7 @@ pub(crate) struct LocalNode {
     pub(super) alloc_requests: UnboundedSender<Operation>,
     sync_tasks: SyncTasks,
     liveness: BTreeMap<HostId, Liveness>,
-    replica: Rc<ReplicaStore>,
+    pub(super) replica: Rc<ReplicaStore>,
     pub(super) handler: Rc<RpcHandler>,
     tasks: Tasks,
     /// When a newly issued certificate last showed that this host's clock disagrees with the

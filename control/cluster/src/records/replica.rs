@@ -7,6 +7,7 @@
 //! which bounds how long a loss lasts. A host's records are valid until it replaces them or leaves
 //! the network.
 
+mod progress;
 mod sync_session;
 
 use std::cell::RefCell;
@@ -115,6 +116,8 @@ struct SyncScope {
     /// The dead hosts. Their record sets are not relayed, because a newly started receiver could
     /// not tell that they are stale.
     dead_hosts: BTreeSet<HostId>,
+    /// For each other host, the last version of this store that it is known to have applied.
+    applied_versions: BTreeMap<HostId, u64>,
 }
 
 #[derive(Debug)]
@@ -178,6 +181,8 @@ impl ReplicaStore {
         if (&state.scope.peers, &state.scope.epochs) == (&peers, &epochs) {
             return BTreeSet::new();
         }
+        // The long polls of the remaining hosts are woken below, and record their versions again.
+        state.scope.applied_versions.clear();
         state.scope.peers = peers;
         state.scope.epochs = epochs;
         let mut changed_hosts = state.update_active_sets();
@@ -252,6 +257,7 @@ impl ReplicaStore {
                 if let Some(response) = self.respond(requester, request) {
                     return response;
                 }
+                self.record_up_to_date(requester);
                 notified.await;
             }
         };

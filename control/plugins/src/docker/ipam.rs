@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use base::secret_string::SecretString;
 use client::objects::{EndpointKind, EndpointSpec, Keys, Network};
+use config::container::RESERVATION_PREFIX;
 use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -26,7 +27,6 @@ use crate::network::{check_matches, prefer_offload};
 /// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If
 /// they were equal, Engine 27 and newer would not check pools against the host's routes.
 pub(super) const ADDRESS_SPACES: [&str; 2] = ["heddle", "heddle-global"];
-const RESERVATION_PREFIX: &str = "docker-holds-";
 const POOL_ID_SEPARATOR: char = ' ';
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";

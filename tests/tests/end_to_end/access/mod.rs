@@ -8,4 +8,5 @@ mod log;
 mod map;
 mod probes;
 mod reference;
+mod reuse;
 mod swarm;

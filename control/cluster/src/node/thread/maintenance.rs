@@ -1,16 +1,18 @@
 //! Health, backup, CA rotation and recovery commands. They are not in
 //! [`AdminCommand`](super::AdminCommand), because adding variants would break the released API.
 
+use std::collections::BTreeSet;
+
 use config::Seed;
 use tokio::sync::oneshot;
 
 use super::{ClusterEvent, EventLoop, NodeInfo, Thread};
-use crate::Liveness;
 use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 use crate::node::recovery::StagedRecovery;
+use crate::{HostId, Liveness};
 
 type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
@@ -27,6 +29,22 @@ impl Thread {
                 let problem = event_loop.clone_source.map(duplicate::clone_error_message);
                 let _ = reply_to.send(Health { problem, ..Health::default() });
             }
+        })
+    }
+
+    /// Finds those of `hosts` that may not have applied this host's records of a network yet.
+    pub fn lagging_hosts(
+        &self,
+        vni: u32,
+        hosts: BTreeSet<HostId>,
+    ) -> oneshot::Receiver<BTreeSet<HostId>> {
+        self.queue_job(async move |event_loop, reply_to| {
+            let latest = event_loop.resources.local_records.subscribe().borrow().clone();
+            let lagging = match (&event_loop.local_node, latest) {
+                (Some(member), Some(latest)) => member.replica.lagging_hosts(&latest, vni, hosts),
+                _ => hosts,
+            };
+            _ = reply_to.send(lagging);
         })
     }
 
