@@ -2,7 +2,8 @@
 //!
 //! The engine adds them in any order with heddle's, and says which they are only after the task's
 //! start. Until then, an nftables table in the task's namespace passes only `lo` and heddle's
-//! devices. Then they are set down, which also stops packet sockets.
+//! devices. A second one does that for packet sockets, if the kernel can hook devices that do not
+//! exist yet. Then they are set down.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,6 +17,8 @@ use netdev::netns::Netns;
 use crate::plane::netns_path;
 
 const TABLE_NAME: &str = "heddle-start";
+/// The start of the names that the engine's bridge and overlay drivers give their devices.
+const DEVICE_PREFIX: &str = "eth";
 /// The device group of heddle's devices in such a task.
 const DEVICE_GROUP: u32 = 0x6864;
 
@@ -109,10 +112,17 @@ impl Task {
             chain("postrouting", Hook::Postrouting, Match::Output("lo".to_owned())),
         ];
         let table = Table { name: TABLE_NAME.to_owned(), chains, ..Table::default() };
-        change_tables(&netns, |nftables| nftables.replace(&table))
+        let frame_rule = Rule::new([], Action::Drop).unless_device_group(false, DEVICE_GROUP);
+        change_tables(&netns, |nftables| {
+            nftables.replace(&table)?;
+            if let Err(error) = nftables.replace_egress(TABLE_NAME, DEVICE_PREFIX, &frame_rule) {
+                tracing::debug!(%error, "cannot filter the packet sockets of a starting task");
+            }
+            Ok(())
+        })
     }
 
-    /// Sets the swarm's devices up or down, and removes the table.
+    /// Sets the swarm's devices up or down, and removes the tables.
     fn set_devices(&self, is_up: bool) -> Result<(), Box<dyn Error>> {
         let netns = Netns::open(&self.netns)?;
         let mut netlink = netns.within(Netlink::open)??;
@@ -124,7 +134,10 @@ impl Task {
         for link in links {
             if is_up { netlink.set_up(link.index)? } else { netlink.set_down(link.index)? }
         }
-        change_tables(&netns, |nftables| nftables.remove(TABLE_NAME))
+        change_tables(&netns, |nftables| {
+            nftables.remove(TABLE_NAME)?;
+            nftables.remove_egress(TABLE_NAME)
+        })
     }
 }
 

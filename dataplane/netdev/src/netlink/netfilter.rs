@@ -17,6 +17,7 @@ pub(super) const ANY_FAMILY: u8 = 0;
 pub(super) const INET: u8 = 1;
 const NFPROTO_IPV4: u8 = 2;
 pub(super) const ARP: u8 = 3;
+pub(super) const NETDEV: u8 = 5;
 const NFPROTO_IPV6: u8 = 10;
 
 /// A netfilter message. Its type has the subsystem in the upper byte and the operation in the

@@ -1,6 +1,7 @@
 //! An nftables client (`linux/netfilter/nf_tables.h`): replaces whole tables atomically, and lists
 //! the chains and rules of all tables.
 
+mod egress;
 mod listing;
 mod rule;
 mod set;

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use super::super::netfilter::{Message, nested, text, u32_attr};
 use super::{NFT_SUBSYS, Rule, Set};
 
-const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
-const NEW_RULE: u16 = NFT_SUBSYS << 8 | 6;
+pub(super) const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
+pub(super) const NEW_RULE: u16 = NFT_SUBSYS << 8 | 6;
 const NEW_SET: u16 = NFT_SUBSYS << 8 | 9;
 const NEW_ELEMENTS: u16 = NFT_SUBSYS << 8 | 12;
 /// The maximum number of set elements per netlink message, since an attribute is limited to 64 KiB.
