@@ -77,6 +77,8 @@ pub struct ConfigFile {
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`.
     pub last_drop_is_policy: bool,
+    /// `host.busy_poll`.
+    pub busy_poll: bool,
 }
 
 keys! {
@@ -126,6 +128,7 @@ impl From<Config> for ConfigFile {
             has_cluster_dns: false,
             routes_swarm_subnets: true,
             last_drop_is_policy: false,
+            busy_poll: true,
         }
     }
 }
@@ -177,6 +180,7 @@ impl ConfigFile {
                 guests,
                 routes_swarm_subnets: host_flag(Host::read_route_swarm_subnets).unwrap_or(true),
                 last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),
+                busy_poll: host_flag(Host::read_busy_poll).unwrap_or(true),
             });
         }
         let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);

@@ -42,13 +42,21 @@ impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let file = ConfigFile::load(&self.config_path)?;
-        let ConfigFile { routes_swarm_subnets, last_drop_is_policy, has_cluster_dns, .. } = file;
+        let ConfigFile {
+            routes_swarm_subnets,
+            last_drop_is_policy,
+            has_cluster_dns,
+            busy_poll,
+            ..
+        } = file;
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &file.config);
         let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
         local.switch.host_network.last_drop_is_policy = last_drop_is_policy;
         local.switch.route_swarm_subnets(routes_swarm_subnets);
         let result = local.switch.set_cluster_dns(has_cluster_dns);
+        local.exit_on_error(result)?;
+        let result = local.switch.set_busy_poll(busy_poll);
         local.exit_on_error(result)?;
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),

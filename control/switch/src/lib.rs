@@ -178,6 +178,16 @@ impl Switch {
         })
     }
 
+    /// Applies `host.busy_poll`.
+    pub fn set_busy_poll(&self, is_enabled: bool) -> Result<(), SwitchError> {
+        for worker in self.plane.workers() {
+            worker
+                .ask(move |worker| worker.set_busy_poll(is_enabled))
+                .map_err(plane::PlaneError::from)?;
+        }
+        Ok(())
+    }
+
     /// The core that each worker is really pinned to, if any. This wakes the workers.
     pub fn pinned_cores(&self) -> Result<Vec<Option<usize>>, dataplane::worker::WorkerError> {
         cores::pinned_cpus(&self.plane, &self.cores)

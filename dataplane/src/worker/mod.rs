@@ -167,6 +167,11 @@ impl<P: Pipeline> Worker<P> {
         &mut self.engine
     }
 
+    /// Sets whether the worker polls for [`Policy::linger`] before it sleeps.
+    pub fn set_busy_poll(&mut self, is_enabled: bool) {
+        self.busy_poll = Polling::new(if is_enabled { self.policy.linger } else { Duration::ZERO });
+    }
+
     fn run(mut self) {
         if let Some(core) = self.policy.core {
             core_affinity::set_for_current(core_affinity::CoreId { id: core });

@@ -135,7 +135,7 @@ impl Polling {
     }
 
     pub(super) fn is_off(&self, now: Nanos) -> bool {
-        self.period == Period::Skipped || now < self.suspended_until
+        self.poll_time_ns == 0 || self.period == Period::Skipped || now < self.suspended_until
     }
 
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
@@ -223,6 +223,13 @@ mod tests {
         assert_eq!(simulate([1, 2], 67), [67; 4000]);
         assert_eq!(simulate([0, 0], 67), [20; 4000], "one direction");
         assert_eq!(simulate([1, 2], 357), [20; 4000], "slow responses");
+    }
+
+    #[test]
+    fn a_worker_without_polling_time_sleeps_at_once() {
+        let mut polling = Polling::new(Duration::ZERO);
+        assert!(polling.is_off(micros(0)));
+        assert_eq!(polling_times(&mut polling, [1, 2], 67), [0; 4000]);
     }
 
     #[test]

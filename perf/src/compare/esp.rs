@@ -1,7 +1,7 @@
 //! heddle's encrypted overlay against VXLAN in the kernel's ESP, timed or by instructions.
 
 use super::Comparison;
-use super::hosts::{KERNEL_ESP, KERNEL_VXLAN, start};
+use super::hosts::{KERNEL_ESP, KERNEL_VXLAN, plan, start, start_plan};
 use super::table::{Reading, Table};
 use super::tcp::{ONE_STREAM, SocketWorkload};
 use crate::document::{Better, HEDDLE};
@@ -9,6 +9,8 @@ use crate::lab::overlay::{Encryption, Family, HostKind};
 use crate::lab::peers::Variant;
 use crate::lab::underlay::Underlay;
 use crate::lab::{Result, vxlan};
+
+const WITHOUT_POLLING: &str = "heddle, without polling";
 
 /// Each workload, with its cost and heddle's target for it when instructions are counted.
 const WORKLOADS: [(SocketWorkload, &str, Option<f64>); 3] = [
@@ -27,8 +29,12 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         table.add_unavailable(KERNEL_ESP, format!("{error}; {hint}"));
         return Ok(());
     }
+    let mut without_polling =
+        plan(context, underlay, HostKind::Heddle, Variant::Default, Some(Encryption::Agreed));
+    without_polling.settings.host += "busy_poll = false\n";
     let systems = [
         (HEDDLE, start(HostKind::Heddle, Some(Encryption::Agreed))?),
+        (WITHOUT_POLLING, start_plan(context, without_polling)?),
         (KERNEL_ESP, kernel),
         (KERNEL_VXLAN, start(HostKind::Kernel, None)?),
     ];

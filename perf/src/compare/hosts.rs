@@ -77,12 +77,26 @@ pub(super) fn start(
     variant: Variant,
     encryption: Option<Encryption>,
 ) -> Result<Topology> {
-    context.show_progress("building two hosts");
+    start_plan(context, plan(context, underlay, host_kind, variant, encryption))
+}
+
+pub(super) fn plan(
+    context: &Comparison<'_>,
+    underlay: Underlay,
+    host_kind: HostKind,
+    variant: Variant,
+    encryption: Option<Encryption>,
+) -> Plan {
     let mut plan = Plan::pair(&(context.unique_name("hosts") + "-"), underlay, [host_kind; 2]);
     plan.kind = if encryption.is_some() { Kind::plugin_default(true) } else { variant.kind() };
     plan.encryption = encryption;
     plan.settings.host = variant.host_setting().to_owned();
     plan.settings.more = network::idle_service_toml(&WEB, 1);
+    plan
+}
+
+pub(super) fn start_plan(context: &Comparison<'_>, plan: Plan) -> Result<Topology> {
+    context.show_progress("building two hosts");
     let topology = Topology::start(context.lab, &context.options.heddle, plan)?;
     nat::restrict_ports(topology.container(1)).map(|()| topology)
 }

@@ -113,6 +113,9 @@ keys! {
     /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
     /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
     last_drop_is_policy: bool = BOOLEAN, default: false;
+    /// Let a worker poll for up to 0.2 ms after a packet before it sleeps, which saves wake-ups and
+    /// costs CPU time.
+    busy_poll: bool = BOOLEAN, default: true;
     /// Implementation of ESP's ciphers. auto is [heddle's own
     /// AES-GCM](../../SECURITY.md#cryptography) on processors with AES-NI and AVX, if it passes a
     /// self-test, and otherwise AWS-LC.
@@ -188,6 +191,7 @@ impl Host {
         Self::read_route_swarm_subnets(fields);
         Self::read_last_drop_is_policy(fields);
         Self::read_cluster_dns(fields);
+        Self::read_busy_poll(fields);
         host
     }
 
@@ -197,6 +201,10 @@ impl Host {
 
     pub(crate) fn read_route_swarm_subnets(fields: &mut Fields<'_>) -> bool {
         fields.get(HostKeys::route_swarm_subnets)
+    }
+
+    pub(crate) fn read_busy_poll(fields: &mut Fields<'_>) -> bool {
+        fields.get(HostKeys::busy_poll)
     }
 
     pub(crate) fn read_last_drop_is_policy(fields: &mut Fields<'_>) -> bool {

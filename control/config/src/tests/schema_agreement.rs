@@ -22,6 +22,7 @@ swarm_setup = true
 cluster_dns = true
 route_swarm_subnets = false
 last_drop_is_policy = true
+busy_poll = false
 crypto = "aws-lc"
 offload = "off"
 big_tcp = true

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::WARM_UP;
 use super::project::{Driver, Hosts, Project, Route};
-use crate::compare::Comparison;
 use crate::compare::table::{Reading, Table};
 use crate::compare::tcp::{IPV4_WORKLOADS, SocketWorkload};
+use crate::compare::{Comparison, apps};
 use crate::document::{Better, HEDDLE};
 use crate::lab::traffic::tcp::replicated_connections;
 use crate::lab::{Error, Result};
@@ -24,16 +24,22 @@ services:
     networks:
       default:
         driver_opts:
-          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 5200; allow udp to server port 5200
+          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 80; allow tcp to server port 5200; allow udp to server port 5200
   server:
     networks:
       default:
         driver_opts:
-          acl: allow tcp from client port 5200; allow udp from client port 5200
+          acl: allow tcp from client port 80; allow tcp from client port 5200; allow udp from client port 5200
 "#;
 
 pub(in crate::compare) fn row_names() -> impl Iterator<Item = String> {
-    IPV4_WORKLOADS.into_iter().map(SocketWorkload::name).chain([DNS_ROW]).map(str::to_owned)
+    let sockets = IPV4_WORKLOADS.into_iter().map(SocketWorkload::name);
+    let http = http_workloads().map(|workload| workload.name);
+    sockets.chain(http).chain([DNS_ROW]).map(str::to_owned)
+}
+
+fn http_workloads() -> impl Iterator<Item = &'static apps::Workload> {
+    apps::workloads_with_offloads().filter(|workload| workload.name.starts_with("HTTP"))
 }
 
 pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
@@ -81,6 +87,15 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
         };
         table.set_target(workload.name(), workload.quantity(), baseline, target);
     }
+    let sides = apps::Sides {
+        services: [(HEDDLE, subjects[0].1.service()), (NFTABLES, subjects[2].1.service())],
+        heddle_pids: confined.heddle_pids()?,
+    };
+    for workload in http_workloads() {
+        if context.selection.includes(workload.name) {
+            workload.measure(context, table, workload.name, &sides, None)?;
+        }
+    }
     if !context.selection.includes(DNS_ROW) {
         return Ok(());
     }
@@ -108,6 +123,7 @@ fn add_nftables_rules(hosts: &Hosts, project: &Project) -> Result<()> {
             type filter hook forward priority 0; policy drop
             ct state established,related accept
             ip saddr {client} ip daddr {server} meta l4proto {{ tcp, udp }} th dport 5200 accept
+            ip saddr {client} ip daddr {server} tcp dport 80 accept
             udp dport 53 accept
         }}; }}'"
     );
