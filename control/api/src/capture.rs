@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use daemon::Daemon;
-use diagnostics::capture::{Capture, DEFAULT_BUFFER_BYTES, Error, FULL_SNAPLEN, Request};
+use diagnostics::capture::{
+    ALL_PORTS, Capture, DEFAULT_BUFFER_BYTES, Error, FULL_SNAPLEN, Request,
+};
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use tokio::sync::mpsc::{Sender, channel};
@@ -54,6 +56,9 @@ impl Api {
         if self.capture_state.get() != CaptureState::Off {
             let error = "a capture is already running; only one can run at a time";
             return Err(ApiResponse::conflict(error));
+        }
+        if request.port != ALL_PORTS {
+            crate::names::check_single_port(&self.daemon.borrow(), &request.port)?;
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capture_state.set(CaptureState::On);

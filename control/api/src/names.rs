@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use daemon::{Daemon, Kind};
-use diagnostics::containers::Labels;
+use diagnostics::containers::{Labels, local_ports};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -33,6 +33,16 @@ pub(crate) fn local(daemon: &Daemon) -> Labels {
 /// The names of the networks, and of the containers of all hosts.
 pub(crate) fn all(daemon: &Daemon) -> Labels {
     with_networks(daemon, Labels::with_remotes(daemon.switch().inventory.model()))
+}
+
+/// Refuses the name of a container or a Compose service that has several ports on this host.
+pub(crate) fn check_single_port(daemon: &Daemon, name: &str) -> Result<(), ApiResponse> {
+    let ports = local_ports(daemon.switch().inventory.model(), name);
+    if ports.len() <= 1 {
+        return Ok(());
+    }
+    let ports = local(daemon).replace(&ports.join(", "));
+    Err(ApiResponse::bad_request(format!("`{name}` has several ports; name one of them: {ports}")))
 }
 
 fn with_networks(daemon: &Daemon, mut labels: Labels) -> Labels {

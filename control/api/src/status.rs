@@ -117,6 +117,12 @@ impl Status {
                     .fail("does not respond", "run `heddle doctor` here and there"),
             );
         }
+        for (peer, avoidance) in daemon.switch().inventory.model().avoided_peers() {
+            if let Some(reason) = show::peers::blocked_tunnels(avoidance) {
+                let check = Check::new("tunnel", &peer.spec.name);
+                self.problems.push(check.fail(reason, "run `heddle doctor` here and there"));
+            }
+        }
         for peer in show::keys::View::of(daemon).peers {
             if let Some(failure) = peer.failure {
                 self.problems.push(

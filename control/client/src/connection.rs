@@ -214,10 +214,23 @@ pub struct Lines<'h> {
 impl Lines<'_> {
     /// The next line; `None` after the last.
     pub async fn next(&mut self) -> Result<Option<String>, Error> {
+        self.read_until(|buffer| buffer.iter().position(|&byte| byte == b'\n')).await
+    }
+
+    /// All complete lines that have arrived, and at least one; `None` after the last.
+    pub async fn next_batch(&mut self) -> Result<Option<String>, Error> {
+        self.read_until(|buffer| buffer.iter().rposition(|&byte| byte == b'\n')).await
+    }
+
+    async fn read_until(
+        &mut self,
+        find_end: fn(&[u8]) -> Option<usize>,
+    ) -> Result<Option<String>, Error> {
         loop {
-            if let Some(end) = self.buffer.iter().position(|&byte| byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
+            if let Some(end) = find_end(&self.buffer) {
+                let text = String::from_utf8_lossy(&self.buffer[..end]).trim_end().to_owned();
+                self.buffer.drain(..=end);
+                return Ok(Some(text));
             }
             match self.client.next_chunk(&mut self.body).await? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),

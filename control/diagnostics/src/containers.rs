@@ -1,8 +1,8 @@
 //! Maps between container names and the generated names of their network endpoints.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use config::container;
+use config::{ContainerNames, container};
 use model::Model;
 use model::access::Member;
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,7 @@ pub(crate) struct ContainerEndpoint<'m> {
     pub(crate) endpoint: &'m str,
     pub(crate) network: &'m str,
     container: String,
+    engine_names: Option<&'m ContainerNames>,
     /// The engine's name for the network, or else heddle's.
     engine_network: &'m str,
 }
@@ -97,7 +98,7 @@ impl Labels {
 impl<'m> ContainerEndpoint<'m> {
     fn new(
         model: &'m Model,
-        member: &Member<'_>,
+        member: &Member<'m>,
         endpoint: &'m str,
         network: &'m str,
     ) -> Option<Self> {
@@ -107,6 +108,7 @@ impl<'m> ContainerEndpoint<'m> {
             endpoint,
             network,
             container: member.display_name()?,
+            engine_names: member.names(),
             engine_network: engine_network.unwrap_or(network),
         })
     }
@@ -116,8 +118,8 @@ impl<'m> ContainerEndpoint<'m> {
     }
 }
 
-/// The endpoints of the container `name`, local ones first. Empty if a port or a service has that
-/// name, since those take precedence.
+/// The endpoints of the container `name`, or else of that Compose service, local ones first. Empty
+/// if a port or one of heddle's services has that name, since those take precedence.
 pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerEndpoint<'m>> {
     if is_port_or_service_name(model, name) {
         return Vec::new();
@@ -132,17 +134,37 @@ pub(crate) fn find_endpoints<'m>(model: &'m Model, name: &str) -> Vec<ContainerE
             || name == format!("{}.{}", attachment.container, attachment.network)
             || model.container(attachment.endpoint).is_some_and(|found| found.names.name == name)
     };
-    all_attachments(model).filter(has_name).collect()
+    let attachments: Vec<_> = all_attachments(model).filter(has_name).collect();
+    if attachments.is_empty() { service_endpoints(model, name) } else { attachments }
+}
+
+/// The endpoints of a Compose service. Empty if several projects have a service with this name.
+fn service_endpoints<'m>(model: &'m Model, service: &str) -> Vec<ContainerEndpoint<'m>> {
+    let mut attachments = Vec::new();
+    let mut projects = BTreeSet::new();
+    for attachment in all_attachments(model) {
+        if let Some(names) = attachment.engine_names
+            && names.service.as_deref() == Some(service)
+        {
+            projects.insert(&names.project);
+            attachments.push(attachment);
+        }
+    }
+    if projects.len() == 1 { attachments } else { Vec::new() }
 }
 
 /// The port of the container `name` if it has exactly one on this host, or else `name`.
 pub(crate) fn port_name<'m>(model: &'m Model, name: &'m str) -> &'m str {
-    let mut attachments = find_endpoints(model, name);
-    attachments.retain(|attachment| model.port(attachment.endpoint).is_some());
-    match &attachments[..] {
-        [only] => only.endpoint,
+    match local_ports(model, name)[..] {
+        [only] => only,
         _ => name,
     }
+}
+
+/// The ports on this host of the container or Compose service `name`.
+pub fn local_ports<'m>(model: &'m Model, name: &str) -> Vec<&'m str> {
+    let endpoints = find_endpoints(model, name).into_iter().map(|attachment| attachment.endpoint);
+    endpoints.filter(|endpoint| model.port(endpoint).is_some()).collect()
 }
 
 fn is_port_or_service_name(model: &Model, name: &str) -> bool {

@@ -32,6 +32,7 @@ mod trace;
 
 use std::env;
 use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -60,6 +61,9 @@ pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
     }
     if let Some(commit) = commit {
         ::perf::document::Origin::set_commit(commit);
+    }
+    if !io::stdout().is_terminal() {
+        api::show::disable_table_wrapping();
     }
     exit_code(run(parse_arguments(commit)))
 }

@@ -89,14 +89,20 @@ pub(super) fn run(client: &Client, options: &Observe) -> Result<(), Failure> {
     if !options.json {
         print(LogLine::heading())?;
     }
-    while let Some(line) = client.block_on(lines.next())? {
-        if options.json {
-            print(line)?;
-        } else {
-            print(serde_json::from_str::<LogLine>(&line).map_err(Failure::version_mismatch)?)?;
-        }
+    while let Some(batch) = client.block_on(lines.next_batch())? {
+        print(if options.json { batch } else { format_lines(&batch)? })?;
     }
     Ok(())
+}
+
+fn format_lines(json_lines: &str) -> Result<String, Failure> {
+    let mut text = String::new();
+    for line in json_lines.lines() {
+        let line: LogLine = serde_json::from_str(line).map_err(Failure::version_mismatch)?;
+        text.push_str(line.to_string().trim_end());
+        text.push('\n');
+    }
+    Ok(text)
 }
 
 pub(super) fn run_policy(client: &Client, command: &Policy) -> Result<(), Failure> {

@@ -199,6 +199,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
         assert_eq!(member_state(&cluster.testbed, host, peer), "alive");
         let log = cluster.testbed.log_of(cluster.testbed.host(host));
         assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
+        assert_contains(&cluster.testbed.on(host).run("status --json"), &reason);
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
     let service = cluster.testbed.on(1).row("services", "service", "only").unwrap();

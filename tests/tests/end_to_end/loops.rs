@@ -35,7 +35,7 @@ fn a_bridging_loop_is_damped_and_reported() {
              }}
          }}"
     );
-    testbed.netns("l").sh(&format!("nft '{drop_probes}'"));
+    testbed.netns("l").nft(&drop_probes);
     add_bridge(testbed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
@@ -62,7 +62,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     assert!(testbed.drops("damped") > 0 && testbed.drops("misplaced") > 0);
     assert!(reaches_b(&testbed, &guest), "while there is a loop");
 
-    testbed.netns("l").exec("nft delete table bridge probes");
+    testbed.netns("l").nft("delete table bridge probes");
     wait_until("a port is blocked", || {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
         testbed.drops("loop") > 0

@@ -52,6 +52,12 @@ fn commands_and_the_log_use_dockers_names() {
     assert_contains(&host.run("timeout 20 heddle capture db icmp --count 2"), " db in, ");
     assert_contains(&host.run("timeout 20 heddle trace port db --count 1"), "db in web");
 
+    assert_contains(&host.error_of("heddle capture api"), "api.back_end");
+    assert_contains(&host.run("heddle explain tcp api db:81 || true"), "`acl` of the server");
+    assert_contains(&host.run("heddle explain tcp db api:80 || true"), "`acl` of the client");
+    let unpublished = host.run("heddle explain tcp 198.51.100.7 192.0.2.11:22 || true");
+    assert_contains(&unpublished, "the host's kernel handles this packet");
+
     host.run("docker rm --force db");
     host.retry("heddle status | grep '^- service front: no backend is ready'");
     host.run("heddle service rm front && docker rm --force api && docker network rm web");
@@ -69,7 +75,7 @@ fn check_tables(host: &Machine) {
     for command in
         Topic::ALL.map(|topic| format!("show {}", topic.name())).into_iter().chain(others)
     {
-        let text = host.run(&format!("heddle {command}"));
+        let text = host.run(&format!("script -qec 'heddle {command}' /dev/null"));
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         assert!(
             ["docker-", "_outside", "_host."].iter().all(|name| !text.contains(name)),
@@ -80,5 +86,7 @@ fn check_tables(host: &Machine) {
         &host.run("heddle show ports --all"),
         &["_outside", "_host.web", "af_packet"],
     );
+    let piped = host.run("heddle show ports");
+    assert_eq!(piped.lines().filter(|line| line.starts_with(' ')).count(), 0, "{piped}");
     assert_contains_all(&host.run("heddle show ports --json"), &["_outside", "_host.docker-"]);
 }

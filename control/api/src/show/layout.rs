@@ -1,5 +1,8 @@
 //! Fits text and tables into the width of a terminal. A table's words are split only if it cannot
-//! fit otherwise.
+//! fit otherwise, and never those of its first column, which are names.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::columns::{Column, GAP};
 use textwrap::{Options, WordSplitter};
@@ -8,6 +11,13 @@ const WIDTH: usize = 100;
 /// Narrower text would be hard to read.
 const MIN_WRAPPED_WIDTH: usize = 16;
 
+static WRAPS_TABLES: AtomicBool = AtomicBool::new(true);
+
+/// Gives each row of every table one line from now on, as a program that reads them expects.
+pub fn disable_table_wrapping() {
+    WRAPS_TABLES.store(false, Relaxed);
+}
+
 /// A paragraph whose further lines are indented, with a final line break.
 pub fn wrap(text: &str) -> String {
     textwrap::fill(text, options(WIDTH).break_words(false).subsequent_indent("  ")) + "\n"
@@ -15,6 +25,9 @@ pub fn wrap(text: &str) -> String {
 
 /// Continues the cells of the widest columns in further rows.
 pub(super) fn fit(columns: &[Column], rows: &[Vec<String>]) -> Vec<Vec<String>> {
+    if !WRAPS_TABLES.load(Relaxed) {
+        return rows.to_vec();
+    }
     let widths = widths(columns, rows);
     let mut fitted = Vec::new();
     for row in rows {
@@ -44,7 +57,10 @@ fn widths(columns: &[Column], rows: &[Vec<String>]) -> Vec<usize> {
         minimums.push(words.map(|word| word.chars().count()).fold(MIN_WRAPPED_WIDTH, usize::max));
     }
     shrink(&mut widths, &minimums);
-    shrink(&mut widths, &vec![MIN_WRAPPED_WIDTH; columns.len()]);
+    for minimum in minimums.iter_mut().skip(1) {
+        *minimum = MIN_WRAPPED_WIDTH;
+    }
+    shrink(&mut widths, &minimums);
     widths
 }
 

@@ -33,7 +33,7 @@ use schemars::{Schema, SchemaGenerator};
 
 use self::Shown::{Counts, Text};
 
-pub use layout::wrap;
+pub use layout::{disable_table_wrapping, wrap};
 pub use table::{Align, Table};
 
 /// Whether heddle has created a port or a network for its own link to the host.

@@ -108,7 +108,7 @@ impl Peer {
 
 /// If load balancing avoids a peer because its tunnels are blocked, returns a message that names
 /// their protocols.
-fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
+pub(crate) fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     let tunnels = match avoidance {
         Avoidance::Tunnels { vxlan: true, esp: true } => "VXLAN or ESP",
         Avoidance::Tunnels { vxlan: true, .. } => "VXLAN",

@@ -62,7 +62,8 @@ pub const FULL_SNAPLEN: u32 = 256 << 10;
 pub const DEFAULT_BUFFER_BYTES: usize = 8 << 20;
 /// Allowed buffer sizes. The smallest holds the longest frame.
 pub const BUFFER_RANGE: std::ops::RangeInclusive<usize> = 128 << 10..=1 << 30;
-const ALL_PORTS: &str = "all";
+/// The port name that selects every port.
+pub const ALL_PORTS: &str = "all";
 
 /// A running packet capture, which lasts until [`Capture::stop`].
 pub struct Capture {

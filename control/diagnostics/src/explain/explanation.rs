@@ -97,6 +97,14 @@ impl Explanation {
         Self { text: explanation.to_text(verdict, lines.collect()), ..explanation }
     }
 
+    /// Replaces the text for a packet to the host's own address. Only the simulation passes such a
+    /// packet to the pipeline.
+    pub(super) fn for_unpublished_port(self) -> Self {
+        let note = "heddle publishes no such port, so the host's kernel handles this packet";
+        let text = format!("result: {note}\n  to pass: {}", remedy(drops::NOT_TUNNELED));
+        Self { note: Some(note.to_owned()), text, ..self }
+    }
+
     fn to_text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
         let port_list = self.to.join(", ");
         let outcome = match verdict {
@@ -124,6 +132,10 @@ impl Explanation {
 fn drop_explanation(event: &TraceEvent) -> Option<Dropped> {
     let new_drop = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
+        TraceEvent::Decided(Verdict::Drop(drops::DENIED)) => Some(Dropped::denied("to", "client")),
+        TraceEvent::Refused(_, Verdict::Drop(drops::DENIED)) => {
+            Some(Dropped::denied("from", "server"))
+        }
         TraceEvent::Decided(Verdict::Drop(reason))
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
         TraceEvent::TooBig { .. } | TraceEvent::Returned(IcmpCause::TooBig(_)) => {
@@ -151,6 +163,13 @@ fn drop_explanation(event: &TraceEvent) -> Option<Dropped> {
 }
 
 impl Dropped {
+    fn denied(direction: &str, end: &str) -> Self {
+        let remedy = format!(
+            "Add an `allow … {direction}` rule to the `acl` of the {end} or its network, ahead of \
+             any that denies the flow: `heddle show rules` lists them."
+        );
+        Self { remedy, ..drops::DENIED.into() }
+    }
     pub(super) fn new(reason: &str, sentence: &str, remedy: &str) -> Self {
         Self { reason: reason.into(), sentence: sentence.into(), remedy: remedy.into() }
     }

@@ -29,7 +29,9 @@ pub enum RequestError {
     #[error("there is no port `{0}`: `heddle show ports` and `heddle show peers` list them")]
     NoPort(String),
     /// No endpoint has the source address or name.
-    #[error("unknown source `{0}`: specify the ingress port with --from")]
+    #[error(
+        "unknown source `{0}`: name a container as `heddle status` does, or specify the ingress port with --from"
+    )]
     NoSender(String),
     /// The source exists in several networks.
     #[error("`{0}` is in several networks: specify the ingress port with --from ({ports})", ports = .1.join(", "))]
@@ -37,7 +39,7 @@ pub enum RequestError {
     /// The destination name is neither an endpoint nor a service.
     #[error(
         "network `{1}` has no endpoint or service `{0}` with an address: attach both ends to one \
-         network, or specify an IP address"
+         network, or specify an IP address (domains are not looked up)"
     )]
     NoReceiver(String, String),
     /// The destination has no port.

@@ -30,6 +30,7 @@ use dataplane::wire::protocol;
 use hostnet::HostSetup;
 use model::Model;
 use pipelines::context::state::WorkerState;
+use pipelines::drops;
 use pipelines::packet::address::Socket;
 use pipelines::tables::conntrack::Connection;
 use pipelines::tables::{Tables, conntrack, fdb};
@@ -177,7 +178,13 @@ impl Simulator {
         let names = Names::of(&self.model);
         let offload =
             |egress| Some(live?.offload.check_flow(&live?.tables, &names, &input, &trace, egress));
-        Ok(Explanation::from_trace(&trace, &names, input.note.clone(), step.or(kernel), offload))
+        let explanation =
+            Explanation::from_trace(&trace, &names, input.note.clone(), step.or(kernel), offload);
+        let is_flow = matches!(request.packet, Packet::Flow(_));
+        if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
+            return Ok(explanation.for_unpublished_port());
+        }
+        Ok(explanation)
     }
 
     /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if

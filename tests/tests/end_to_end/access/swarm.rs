@@ -70,9 +70,64 @@ fn the_rules_of_a_stack_hold_on_every_path() {
         assert_eq!(devices.iter().filter(|device| device.up).count(), 1, "{devices:?}");
         host.run("! heddle show rules | grep unconfined");
     }
+    assert_contains(&manager.run("heddle explain tcp api db:80"), "result: forwarded");
     worker.retry("heddle observe --recent --denied db | grep 'shop_cron.* 80/tcp'");
 
     manager.run("docker service create -d --no-resolve-image --name wrong --restart-condition none --network 'name=shop_default,driver-opt=acl=allow tcp form db' web");
     manager.retry("docker service ps --no-trunc wrong | grep '`form`'");
     concurrently(&testbed.hosts, Machine::remove_containers);
+}
+
+/// The test acts as the engine, so the task stays without a description.
+#[test]
+fn a_starting_task_sends_nothing_by_devices_that_come_before_or_after_heddles() {
+    let testbed = Testbed::start(Plan::pair(""));
+    let task = testbed.add_namespace("task");
+    let bridge = testbed.add_namespace("bridge");
+    let add_device = |number: u8| {
+        bridge.sh(&format!(
+            "ip link add port{number} up type veth peer name veth netns {}
+             ip address add 172.18.{number}.1/24 dev port{number}",
+            task.netns_name()
+        ));
+        task.sh(&format!(
+            "ip link set veth name eth{number} up
+             ip address add 172.18.{number}.2/24 dev eth{number}"
+        ));
+    };
+    let sends_packets = |number: u8| {
+        task.can_connect((ip(&format!("172.18.{number}.1")), ECHO_PORT), Duration::from_millis(500))
+    };
+    let sends_frames = |number: u8| {
+        let arping = format!("busybox arping -f -w 1 -I eth{number} 172.18.{number}.1 || true");
+        task.sh(&arping).contains("reply from")
+    };
+    serve(&bridge, ECHO_PORT, 0);
+    add_device(1);
+    let endpoint = json!({
+        "name": "task",
+        "network": "web",
+        "kind": "handover",
+        "device": "task0",
+        "netns": task.netns_name(),
+        "acl": ["deny any"],
+        "acl_scope": "task",
+    });
+    testbed.create("endpoints", &endpoint).unwrap();
+    add_device(2);
+    for number in [1, 2] {
+        assert!(!sends_packets(number));
+        if has_device_prefix_hooks() {
+            assert!(!sends_frames(number));
+        }
+    }
+    testbed.remove("endpoints", "task").unwrap();
+    for number in [1, 2] {
+        wait_until("the device is open", || sends_packets(number) && sends_frames(number));
+    }
+}
+
+fn has_device_prefix_hooks() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    release.split('.').map_while(|number| number.parse::<u32>().ok()).ge([6, 17])
 }

@@ -41,6 +41,30 @@ fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     }
 }
 
+#[test]
+fn workers_see_only_the_syn_of_a_connection_that_the_kernel_translates() {
+    const CONNECTIONS: u64 = 100;
+    let setup = HostSetup::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
+    let [service, _] = link_ips(9, 1);
+    let [backend, _] = address(1, 3);
+    setup.nft(&format!(
+        "table ip foreign {{
+             chain prerouting {{
+                 type nat hook prerouting priority dstnat
+                 ip daddr {service} dnat to {backend}
+             }}
+         }}"
+    ));
+    let testbed = &setup.testbed;
+    serve(testbed.container("b"), 67, 0);
+    let connect = || open(testbed.container("a"), (service, 67));
+    let mut streams = vec![connect()];
+    let old_packets = testbed.column_sum("workers", "packets");
+    streams.extend((0..CONNECTIONS).map(|_| connect()));
+    let packets = testbed.column_sum("workers", "packets") - old_packets;
+    assert!(packets < CONNECTIONS * 3 / 2, "{packets} packets");
+}
+
 /// The DNAT rules in this test resemble those that kube-proxy installs for a ClusterIP.
 #[test]
 fn dnat_between_containers_keeps_the_clients_address() {
