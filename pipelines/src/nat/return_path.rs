@@ -10,6 +10,10 @@
 //! The backend sees the request's source address. The source port is mapped below the ephemeral
 //! ports, so the reply cannot be confused with one to a direct connection from that address. In the
 //! conntrack table it is an SNAT connection, with the backend as the external host.
+//!
+//! Each SYN therefore needs a worker, whose wake-up dominates the cost of a short connection.
+//! Neither other polling nor forwarding resets in the kernel changes that. Stateless forwarding
+//! would reach about 0.9 of a bridge's connection rate, but breaks direct connections.
 
 use std::ops::ControlFlow::{Break, Continue};
 
