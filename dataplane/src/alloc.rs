@@ -63,6 +63,17 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
+/// Gives each allocation of 1 MiB or more its own mapping, which freeing returns to the kernel.
+/// glibc otherwise raises that threshold up to 32 MiB (mallopt(3)), so the buffers of finished
+/// captures would stay resident.
+pub fn map_large_allocations() {
+    // SAFETY: it only sets a parameter of the allocator, to a valid value.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

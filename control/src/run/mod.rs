@@ -73,6 +73,7 @@ const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     privileges::harden_process();
+    dataplane::alloc::map_large_allocations();
     // Use a separate control thread: it enters containers' namespaces, which the main thread must
     // not (see `Netns::within`). Its priority is not raised: nice values have no effect across
     // cgroups or sessions, and with a real-time policy a long plan could starve a worker.

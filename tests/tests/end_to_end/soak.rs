@@ -95,6 +95,20 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     assert_expected_drops(&initial_drops[1], &testbed.on(1), "hairpin");
 }
 
+#[test]
+fn captures_return_their_buffers_to_the_kernel() {
+    let mut testbed = Testbed::start(plan(Duration::from_secs(300)));
+    let flow = Paced::start(&testbed.pair(0, 1, V4), INTERVAL);
+    let pid = testbed.switch(0).pid();
+    let memory = || Memory::of(pid).anon_bytes;
+    let initial_bytes = memory();
+    for _ in 0..4 {
+        testbed.on(0).run("capture all --count 10 -w /dev/null");
+        wait_until("the buffers are returned", || memory() < initial_bytes + MAX_GROWTH_BYTES);
+    }
+    flow.stop();
+}
+
 /// Two containers on one host and one on the other, in an encrypted network. Keys rotate every
 /// minute, or faster in a short run.
 fn plan(duration: Duration) -> Plan {
