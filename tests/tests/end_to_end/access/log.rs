@@ -34,6 +34,8 @@ fn an_observation_counts_the_bytes_of_offloaded_connections() {
         KillOnDrop(testbed.host().spawn_logged(&mut testbed.command("observe b"), &path));
     wait_until("the observation begins", || fs::read_to_string(&path).unwrap().contains("VERDICT"));
     round_trip(&mut older);
+    // The log is ordered by start times in milliseconds, which must differ.
+    thread::sleep(Duration::from_millis(20));
     let stream = testbed.wait_until_offloaded(open(testbed.container("a"), server));
     let sources = [&older, &stream].map(|stream| stream.local_addr().ok());
     send_verified(&stream, &stream, LENGTH.try_into().unwrap());
