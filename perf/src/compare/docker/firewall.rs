@@ -10,12 +10,15 @@ use crate::compare::table::{Reading, Table};
 use crate::compare::tcp::{IPV4_WORKLOADS, SocketWorkload};
 use crate::compare::{Comparison, apps};
 use crate::document::{Better, HEDDLE};
+use crate::lab::traffic::Pair;
 use crate::lab::traffic::tcp::replicated_connections;
 use crate::lab::{Error, Result};
 
 const WITHOUT_RULES: &str = "heddle, without rules";
 const NFTABLES: &str = "Docker's bridge, nftables";
 const DNS_ROW: &str = "DNS, a new name and address each time";
+const PUBLISHED_ROW: &str = "TCP connections to a published port";
+const EGRESS_ROW: &str = "TCP connections to another host";
 const LOOKUPS_PER_SAMPLE: u16 = 50;
 
 const COMPOSE_RULES: &str = r#"
@@ -24,18 +27,26 @@ services:
     networks:
       default:
         driver_opts:
-          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 80; allow tcp to server port 5200; allow udp to server port 5200
+          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 80; allow tcp to server port 5200; allow udp to server port 5200; allow tcp to any port 5200
   server:
     networks:
       default:
         driver_opts:
-          acl: allow tcp from client port 80; allow tcp from client port 5200; allow udp from client port 5200
+          acl: allow tcp from client port 80; allow tcp from client port 5200; allow udp from client port 5200; allow tcp from any port 5200
 "#;
+
+/// One of the compared set-ups.
+struct Subject<'h> {
+    name: &'static str,
+    hosts: &'h Hosts,
+    project: Project,
+    name_server: UdpSocket,
+}
 
 pub(in crate::compare) fn row_names() -> impl Iterator<Item = String> {
     let sockets = IPV4_WORKLOADS.into_iter().map(SocketWorkload::name);
     let http = http_workloads().map(|workload| workload.name);
-    sockets.chain(http).chain([DNS_ROW]).map(str::to_owned)
+    sockets.chain(http).chain([PUBLISHED_ROW, EGRESS_ROW, DNS_ROW]).map(str::to_owned)
 }
 
 fn http_workloads() -> impl Iterator<Item = &'static apps::Workload> {
@@ -52,43 +63,22 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
     let mut confined = start(Driver::Heddle)?;
     confined.compose_override = COMPOSE_RULES;
     let mut subjects = Vec::new();
-    for (subject, hosts) in [(HEDDLE, &confined), (WITHOUT_RULES, &open), (NFTABLES, &docker)] {
+    for (name, hosts) in [(HEDDLE, &confined), (WITHOUT_RULES, &open), (NFTABLES, &docker)] {
         let name_server = hosts.bind_name_server()?;
-        subjects.push((subject, hosts.deploy(Route::Bridge)?, name_server));
+        subjects.push(Subject { name, hosts, project: hosts.deploy(Route::Bridge)?, name_server });
     }
     confined.machine().spawn("observe", "heddle observe --project local")?;
-    add_nftables_rules(&docker, &subjects[2].1)?;
+    add_nftables_rules(&docker, &subjects[2].project)?;
     table.add_note(
         "heddle has rules at both ends, and `heddle observe` writes every connection to a file.",
     );
 
+    let pairs = Vec::from_iter(subjects.iter().map(|each| (each.name, each.project.pair())));
     for workload in IPV4_WORKLOADS {
-        if !context.selection.includes(workload.name()) {
-            continue;
-        }
-        context.show_progress(workload.name());
-        if workload == SocketWorkload::Connections && !context.options.quick {
-            for (_, project, _) in &subjects {
-                replicated_connections(&project.pair(), &[], WARM_UP, context.cancel)?;
-            }
-        }
-        for index in context.run_order(subjects.len()) {
-            let (subject, project, _) = &subjects[index];
-            table.add(
-                workload.name(),
-                subject,
-                workload.run(&project.pair(), &[], context)?.remove(0),
-            );
-        }
-        let (baseline, target) = if workload == SocketWorkload::Connections {
-            (NFTABLES, 0.9)
-        } else {
-            (WITHOUT_RULES, 0.98)
-        };
-        table.set_target(workload.name(), workload.quantity(), baseline, target);
+        measure_sockets(context, table, workload.name(), workload, &pairs)?;
     }
     let sides = apps::Sides {
-        services: [(HEDDLE, subjects[0].1.service()), (NFTABLES, subjects[2].1.service())],
+        services: [&subjects[0], &subjects[2]].map(|each| (each.name, each.project.service())),
         heddle_pids: confined.heddle_pids()?,
     };
     for workload in http_workloads() {
@@ -96,12 +86,68 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
             workload.measure(context, table, workload.name, &sides, None)?;
         }
     }
+    measure_route(context, table, PUBLISHED_ROW, &subjects, |hosts| {
+        hosts.deploy(Route::Published)
+    })?;
+    measure_route(context, table, EGRESS_ROW, &subjects, Hosts::deploy_with_outside_server)?;
+    measure_dns(context, table, &subjects)
+}
+
+/// Measures new connections that pass the host's kernel.
+fn measure_route(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    row: &str,
+    subjects: &[Subject<'_>],
+    deploy: fn(&Hosts) -> Result<Project>,
+) -> Result<()> {
+    if !context.selection.includes(row) {
+        return Ok(());
+    }
+    let projects = subjects.iter().map(|subject| Ok((subject.name, deploy(subject.hosts)?)));
+    let projects = projects.collect::<Result<Vec<_>>>()?;
+    let pairs = Vec::from_iter(projects.iter().map(|(name, project)| (*name, project.pair())));
+    measure_sockets(context, table, row, SocketWorkload::Connections, &pairs)
+}
+
+fn measure_sockets(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    row: &str,
+    workload: SocketWorkload,
+    pairs: &[(&'static str, Pair<'_>)],
+) -> Result<()> {
+    if !context.selection.includes(row) {
+        return Ok(());
+    }
+    context.show_progress(row);
+    let opens_connections = workload == SocketWorkload::Connections;
+    if opens_connections && !context.options.quick {
+        for (_, pair) in pairs {
+            replicated_connections(pair, &[], WARM_UP, context.cancel)?;
+        }
+    }
+    for index in context.run_order(pairs.len()) {
+        let (subject, pair) = &pairs[index];
+        table.add(row, subject, workload.run(pair, &[], context)?.remove(0));
+    }
+    let (baseline, target) =
+        if opens_connections { (NFTABLES, 0.9) } else { (WITHOUT_RULES, 0.98) };
+    table.set_target(row, workload.quantity(), baseline, target);
+    Ok(())
+}
+
+fn measure_dns(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    subjects: &[Subject<'_>],
+) -> Result<()> {
     if !context.selection.includes(DNS_ROW) {
         return Ok(());
     }
     let mut serial = 0;
     for index in context.run_order(subjects.len()) {
-        let (subject, project, name_server) = &subjects[index];
+        let Subject { name: subject, project, name_server, .. } = &subjects[index];
         let median = project.pair().client.run(|| median_lookup_time(name_server, &mut serial))?;
         let median = median
             .map_err(|error| Error::Shown(format!("{subject}: a DNS lookup failed: {error}")))?;
@@ -124,6 +170,8 @@ fn add_nftables_rules(hosts: &Hosts, project: &Project) -> Result<()> {
             ct state established,related accept
             ip saddr {client} ip daddr {server} meta l4proto {{ tcp, udp }} th dport 5200 accept
             ip saddr {client} ip daddr {server} tcp dport 80 accept
+            ip saddr {client} tcp dport 5200 accept
+            ip daddr {server} tcp dport 5200 accept
             udp dport 53 accept
         }}; }}'"
     );

@@ -119,10 +119,15 @@ impl Hosts {
             project.client = Container::open("outside", self.lan.hosts[OUTSIDE].netns().path())?;
             project.servers[0].1 = lan::host_address(0);
         }
-        // The servers of the socket workloads bind any free port.
-        project.servers[0].0.set_sysctl("ipv4/ip_local_port_range", "5200 5200")?;
-        project.servers[0].0.set_sysctl("ipv4/ip_autobind_reuse", "1")?;
+        fix_server_port(&project.servers[0].0)?;
         Ok(project)
+    }
+
+    /// The Compose project's client, and a server on a LAN host that has no engine.
+    pub(super) fn deploy_with_outside_server(&self) -> Result<Project> {
+        let server = Container::open("outside", self.lan.hosts[1].netns().path())?;
+        fix_server_port(&server)?;
+        Ok(Project { servers: vec![(server, lan::host_address(1))], ..self.compose_up()? })
     }
 
     fn compose_up(&self) -> Result<Project> {
@@ -206,6 +211,12 @@ impl Project {
             replicas,
         }
     }
+}
+
+/// The servers of the socket workloads bind any free port.
+fn fix_server_port(server: &Container) -> Result<()> {
+    server.set_sysctl("ipv4/ip_local_port_range", "5200 5200")?;
+    server.set_sysctl("ipv4/ip_autobind_reuse", "1")
 }
 
 /// The engine loads the module when it starts a swarm service.
