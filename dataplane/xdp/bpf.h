@@ -38,6 +38,14 @@ struct map {
 #define SECTION(name) __attribute__((section(name), used))
 #define INLINE static inline __attribute__((always_inline))
 
+/* The value with which the loader replaces a placeholder. The verifier skips the code that it makes unreachable. */
+#define LOADED(placeholder)                                        \
+    ({                                                             \
+        u64 value;                                                 \
+        asm volatile("%0 = %1" : "=r"(value) : "i"(placeholder));  \
+        value;                                                     \
+    })
+
 /* Helpers are called by their number. */
 static void *(*const map_lookup)(const void *map, const void *key) = (void *)1;
 static long (*const map_update)(const void *map, const void *key, const void *value, u64 flags) = (void *)2;

@@ -6,13 +6,6 @@
 /* The loader replaces these with the bit offsets of members of `struct sk_buff`, or with zero if the kernel does not allow the check. */
 enum { CSUM_START = 0x736b6200, MAC_HEADER, IP_SUMMED };
 
-#define BIT_OFFSET(member)                                    \
-    ({                                                        \
-        u64 bits;                                             \
-        asm volatile("%0 = %1" : "=r"(bits) : "i"(member));   \
-        bits;                                                 \
-    })
-
 enum { CHECKSUM_PARTIAL = 3, UDP_HEADER = 8 };
 
 /* As `dataplane::wire::partial::is_in_place`. The verifier skips the reads if the offsets are zero. */
@@ -23,13 +16,13 @@ INLINE int is_checksum_in_place(const struct skb *skb, const struct packet *pack
         u16 start, offset;
     } checksum;
     u16 frame, flags;
-    if (!BIT_OFFSET(CSUM_START))
+    if (!LOADED(CSUM_START))
         return 1;
-    read_kernel(&checksum, sizeof checksum, members + BIT_OFFSET(CSUM_START) / 8);
-    read_kernel(&frame, sizeof frame, members + BIT_OFFSET(MAC_HEADER) / 8);
+    read_kernel(&checksum, sizeof checksum, members + LOADED(CSUM_START) / 8);
+    read_kernel(&frame, sizeof frame, members + LOADED(MAC_HEADER) / 8);
     int start = checksum.start - frame - packet->transport, is_tcp = packet->key.protocol == TCP;
     if (start == 0 ? checksum.offset == (is_tcp ? 16 : 6) : !is_tcp && start >= UDP_HEADER)
         return 1;
-    return !read_kernel(&flags, sizeof flags, members + BIT_OFFSET(IP_SUMMED) / 8) &&
-           (flags >> BIT_OFFSET(IP_SUMMED) % 8 & 3) != CHECKSUM_PARTIAL;
+    return !read_kernel(&flags, sizeof flags, members + LOADED(IP_SUMMED) / 8) &&
+           (flags >> LOADED(IP_SUMMED) % 8 & 3) != CHECKSUM_PARTIAL;
 }

@@ -44,7 +44,7 @@ SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdic
 #define PREFER_TRACKING(skb, programs, index) (void)0
 #else
 #define PREFER_TRACKING tail_call
-#define find_service_flow(table, packet, backlog, unmarked, now) ((void)(backlog), MISS)
+#define find_service_flow(table, packet, bytes, backlog, unmarked, now) ((void)(backlog), MISS)
 SECTION("maps") struct map filters = {MAP_PROG_ARRAY, 4, 4, 1, 0};
 SECTION("maps") struct map classifiers = {MAP_PROG_ARRAY, 4, 4, 2, 0};
 #endif
@@ -134,7 +134,7 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
     if (slot != MISS)
         slot = admit(table, flow_at(table, slot), own, &packet, now) ? slot : MISS;
     else if ((tunnel || is_from_container) && packet.key.protocol == TCP)
-        slot = find_service_flow(table, &packet, has_worker ? of_exact : 0, unmarked, now);
+        slot = find_service_flow(table, &packet, skb->len, has_worker ? of_exact : 0, unmarked, now);
     if (slot != MISS) {
         __sync_fetch_and_add(&flow_at(table, slot)->packets, 1);
         __sync_fetch_and_add(&flow_at(table, slot)->bytes, skb->len);

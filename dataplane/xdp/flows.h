@@ -61,8 +61,11 @@ struct flow {
         struct {
             u64 segment, backends;
         };
-        /* For TRACKED: the last word of its conntrack entries. */
-        u64 last_word;
+        /* For TRACKED: the last word of its NAT entries. For that and STATELESS: the number of the sender's ACL, or zero if neither
+         * end has one. */
+        struct {
+            u64 last_word, acl;
+        };
     };
 };
 

@@ -7,7 +7,7 @@
 //! | fast path | a bridged packet that no stage reads | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`] |
-//! | service flow | two addresses whose packets only NAT reads | [`prevents_service_flows`] |
+//! | service flow | two addresses whose packets only NAT and ACLs read | [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A
 //! *bridged* packet is unicast IP for another MAC address than the gateway's. The receiver's ACL
@@ -105,7 +105,14 @@ const ACL_STAGE: Stage = Stage {
     prefilter: |_, from| Selection::all_if(from.has_policy()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, pair| pair.has_policy(tables),
-    prevents_service_flows: |_, tables, pair| pair.has_policy(tables),
+    prevents_service_flows: |_, tables, pair| {
+        let ports = pair.ports.map(|port| tables.port(port));
+        let mut policies = ports.iter().filter_map(|port| port.policy.as_deref());
+        // The programs of parents have no service flows, so half of a handshake would need a
+        // worker.
+        let has_parent = ports.iter().any(|port| matches!(port.role, Role::Trunk(_)));
+        policies.any(|policy| policy.marking.is_some() || has_parent)
+    },
     is_cacheable: true,
 };
 

@@ -377,6 +377,9 @@ impl Pipeline for Switch {
         let tables = &**self.tables.current();
         let step = walk::emit::<T>(state, tables, egress, packet);
         state.notify_observers::<T>(|observers, now| observers.emitted(egress, step, packet, now));
+        if let Some(installer) = self.installer.as_mut().filter(|_| step.is_continue()) {
+            installer.install_after_egress(state, tables, egress, std::slice::from_ref(packet));
+        }
         step
     }
 
@@ -388,7 +391,14 @@ impl Pipeline for Switch {
         match &port.role {
             Role::Endpoint(segment) if *segment == egress.segment => match &port.policy {
                 None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
-                Some(policy) => cache::check_egress(state, tables, policy, egress, packets),
+                Some(policy) => {
+                    let emitted = cache::check_egress(state, tables, policy, egress, packets);
+                    if let Some(installer) = &mut self.installer {
+                        let passed = &packets[..emitted.packets];
+                        installer.install_after_egress(state, tables, egress, passed);
+                    }
+                    emitted
+                }
             },
             Role::Tunnel(tunnel) => {
                 overlay::encap::encap_batch(state, port, tunnel, egress, packets)

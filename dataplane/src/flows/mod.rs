@@ -4,6 +4,7 @@
 //! redirect. The [`Table`] is a BPF array that heddle maps into its memory, so a worker installs a
 //! flow, and the control thread revokes one, without a system call.
 
+mod acl;
 mod btf;
 mod decision;
 mod mapping;
@@ -12,6 +13,7 @@ mod programs;
 mod services;
 mod table;
 
+pub use acl::{AclCounts, AclEvent, AclTable};
 pub use decision::{Decision, DeviceId, Fields, Segment};
 pub use neighbors::{Neighbor, NeighborTable};
 pub use programs::{Error, Hook, Programs};

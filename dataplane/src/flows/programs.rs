@@ -19,6 +19,7 @@ use netdev::xdp::Pins;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use thiserror::Error;
 
+use super::acl::{AclTable, LOG_BYTES};
 use super::btf::Btf;
 use super::services::ServiceTable;
 use super::table::Table;
@@ -37,6 +38,10 @@ const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 /// the loader replaces by its offset.
 const SKB_MEMBERS: [(&str, i32); 3] =
     [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
+
+/// The placeholders in `services.h` for whether the programs have each conntrack table.
+const HAS_NAT: i32 = 0x7462_6c00;
+const HAS_ACLS: i32 = 0x7462_6c01;
 
 static FLOWS_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
@@ -159,28 +164,56 @@ impl Programs {
     }
 
     /// Enables [service flows](super::ServiceFlow) in the veth and tunnel programs, with the BPF
-    /// array `conntrack` as their conntrack table. Loading takes over 100 ms, and the programs stay
+    /// array `conntrack` as their NAT table. Loading takes over 100 ms, and the programs stay
     /// loaded after the process exits.
     pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
-        let open_map = |name: &str, shape| match self.object.maps.get(name) {
-            Some(map) => fcntl_dupfd_cloexec(map, 0),
-            None if name == "lines" => fcntl_dupfd_cloexec(conntrack, 0),
-            None => bpf::create_map(name, shape),
+        self.start_tracking_in(Some(conntrack), None)
+    }
+
+    /// Like [`Programs::start_tracking`], with any of these BPF arrays: the NAT table, and the
+    /// conntrack table of ACLs with its meters. It revokes all service flows.
+    pub fn start_tracking_in(
+        &self,
+        nat: Option<BorrowedFd<'_>>,
+        acl: Option<[BorrowedFd<'_>; 2]>,
+    ) -> Result<ServiceTable, Error> {
+        let open_map = |name: &str, [kind, key, value, entries, flags]: bpf::Shape| {
+            let create = |entries| bpf::create_map(name, [kind, key, value, entries, flags]);
+            if let Some(map) = self.object.maps.get(name) {
+                return fcntl_dupfd_cloexec(map, 0);
+            }
+            match (name, nat, acl) {
+                ("lines", Some(map), _)
+                | ("acl_lines", _, Some([map, _]))
+                | ("meters", _, Some([_, map])) => fcntl_dupfd_cloexec(map, 0),
+                ("acls", _, Some(_)) => create(AclTable::ROWS.into()),
+                ("acl_log", _, Some(_)) => create(LOG_BYTES),
+                _ => create(entries),
+            }
         };
         let object = Object::with_maps(TRACKING_OBJECT, open_map).map_err(io::Error::from)?;
+        let acls = match acl {
+            Some(_) => Some(AclTable::mmap(map_of(&object, "acls")?, map_of(&object, "acl_log")?)?),
+            None => None,
+        };
+        let services = ServiceTable::mmap(map_of(&object, "services")?, nat.is_some(), acls)?;
+        let constants = [(HAS_NAT, nat.is_some().into()), (HAS_ACLS, acl.is_some().into())];
+        // The flows refer to Maglev tables and rows of the programs that these replace.
+        self.table.retire_service_flows();
+        let mut loaded = Vec::new();
         for (name, array, index) in TRACKING_PROGRAMS {
-            let array = map_of(&self.object, array)?;
-            let set_tail_call =
-                |program: OwnedFd| bpf::set_program(array, index, Some(program.as_fd()));
-            self.load_program(&object, name)
-                .and_then(set_tail_call)
-                .map_err(|errno| Error::Program(name.to_owned(), errno))?;
+            let program = self.load_program(&object, name, &constants);
+            let program = program.map_err(|errno| Error::Program(name.to_owned(), errno))?;
+            loaded.push((map_of(&self.object, array)?, index, program));
         }
-        Ok(ServiceTable::mmap(map_of(&object, "services")?)?)
+        for (array, index, program) in loaded {
+            bpf::set_program(array, index, Some(program.as_fd())).map_err(io::Error::from)?;
+        }
+        Ok(services)
     }
 
     /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process,
-    /// which releases their conntrack table.
+    /// which releases their conntrack tables.
     pub fn stop_tracking(&self) -> Result<(), Error> {
         TRACKING_PROGRAMS.into_iter().try_for_each(|(_, array, index)| {
             Ok(bpf::set_program(map_of(&self.object, array)?, index, None)
@@ -272,14 +305,19 @@ impl Programs {
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
         let loaded = self.program_fds.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
-        let loaded = loaded.get_or_init(|| self.load_program(&self.object, name));
+        let loaded = loaded.get_or_init(|| self.load_program(&self.object, name, &[]));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
     }
 
-    fn load_program(&self, object: &Object, name: &str) -> Result<OwnedFd, Errno> {
+    fn load_program(
+        &self,
+        object: &Object,
+        name: &str,
+        constants: &[(i32, i32)],
+    ) -> Result<OwnedFd, Errno> {
         let offsets = self.skb_layout.unwrap_or_default();
         let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
-        object.load(name, &replacements).map_err(|error| error.source)
+        object.load(name, &[&replacements, constants].concat()).map_err(|error| error.source)
     }
 }
 

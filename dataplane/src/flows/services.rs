@@ -1,9 +1,9 @@
-//! Service flows: one offloaded flow for all TCP connections of a client to a service or backend.
+//! Service flows: one offloaded flow for all TCP connections of a client to one server's port.
 //! The client's port is a wildcard.
 //!
 //! A service flow holds no per-connection state. The tc programs (`dataplane/xdp/services.h`) look
-//! up and update each packet's entry in the workers' conntrack table. For a SYN, they pick a
-//! backend from the service's Maglev table and add the entry before forwarding. A flow for a single
+//! up and update each packet's entries in the workers' conntrack tables. For a SYN, they pick a
+//! backend from the service's Maglev table and add the entries before forwarding. A flow for one
 //! connection takes precedence over a service flow.
 
 use std::io;
@@ -12,6 +12,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
 
+use super::acl::AclTable;
 use super::mapping::{Atomics, Mapping};
 use crate::ids::SegmentId;
 use crate::time::Nanos;
@@ -20,7 +21,7 @@ use crate::time::Nanos;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServiceFlow {
-    /// Forwards connections that this host does not track.
+    /// Forwards connections that have no NAT entry on this host.
     Stateless,
     /// Looks up or creates a packet's conntrack entry, which then selects the
     /// [`ServiceFlow::Tracked`] flow that forwards the packet. A lookup flow forwards nothing
@@ -55,14 +56,19 @@ pub enum Backends {
 
 /// The data that all service flows share, in memory that the kernel reads.
 #[derive(Debug)]
-pub struct ServiceTable(Mapping<SharedLayout>);
+pub struct ServiceTable {
+    shared: Mapping<SharedLayout>,
+    has_nat: bool,
+    acls: Option<AclTable>,
+}
 
 /// The layout of `struct services` in `services.h`.
 #[repr(C)]
 struct SharedLayout {
     clock_offset_ns: AtomicU64,
     backlog_expiry_ns: AtomicU64,
-    conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
+    nat_conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
+    acl_conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
     backend_ports: [AtomicU64; 1024],
     maglev_tables: [MaglevTable; ServiceTable::MAGLEV_TABLES],
 }
@@ -85,32 +91,53 @@ impl ServiceTable {
     /// The size of `struct conntrack_parameters` in `conntrack.h`.
     pub const CONNTRACK_WORDS: usize = 44;
 
-    pub(super) fn mmap(array: BorrowedFd<'_>) -> io::Result<Self> {
-        Mapping::new(array).map(Self)
+    pub(super) fn mmap(
+        array: BorrowedFd<'_>,
+        has_nat: bool,
+        acls: Option<AclTable>,
+    ) -> io::Result<Self> {
+        Ok(Self { shared: Mapping::new(array)?, has_nat, acls })
     }
 
-    /// Tells the tc programs the conntrack table's parameters. Call it before installing a service
-    /// flow.
+    /// Whether the tc programs have the NAT table.
+    pub const fn has_nat(&self) -> bool {
+        self.has_nat
+    }
+
+    /// `None` if the tc programs lack the conntrack table of ACLs.
+    pub const fn acls(&self) -> Option<&AclTable> {
+        self.acls.as_ref()
+    }
+
+    /// Tells the tc programs the NAT table's parameters. Call it before installing a service flow
+    /// that uses that table.
     pub fn set_conntrack(&self, parameters: [u64; Self::CONNTRACK_WORDS]) {
-        self.0
-            .conntrack
-            .iter()
-            .zip(parameters)
-            .for_each(|(word, value)| word.store(value, Relaxed));
+        store_all(&self.shared.nat_conntrack, parameters);
+    }
+
+    /// Like [`ServiceTable::set_conntrack`], for the conntrack table of ACLs.
+    pub fn set_acl_conntrack(&self, parameters: [u64; Self::CONNTRACK_WORDS]) {
+        store_all(&self.shared.acl_conntrack, parameters);
+    }
+
+    /// The workers' time at the `CLOCK_MONOTONIC` time `clock`.
+    pub fn time_at(&self, clock: Nanos) -> Nanos {
+        Nanos(clock.0.wrapping_add(self.shared.clock_offset_ns.load(Relaxed)))
     }
 
     /// Synchronises the tc programs' conntrack clock: `now` corresponds to the `CLOCK_MONOTONIC`
-    /// time `clock`. Two seconds after the last call, the programs assume that the daemon is down,
-    /// and stop ordering packets behind those queued for a worker.
+    /// time `clock`. Two seconds after the last call, the programs assume that the daemon is down.
+    /// They then stop ordering packets behind those queued for a worker, and open no connection
+    /// through an ACL.
     pub fn set_time(&self, now: Nanos, clock: Nanos) {
-        self.0.clock_offset_ns.store(now.0.wrapping_sub(clock.0), Relaxed);
-        self.0.backlog_expiry_ns.store(clock.0 + 2 * Nanos::SECOND.0, Relaxed);
+        self.shared.clock_offset_ns.store(now.0.wrapping_sub(clock.0), Relaxed);
+        self.shared.backlog_expiry_ns.store(clock.0 + 2 * Nanos::SECOND.0, Relaxed);
     }
 
     /// Sends connections with this client port to the slow path, because a backend may be listening
     /// on that port.
     pub fn exclude_port(&self, port: u16) {
-        let word = &self.0.backend_ports[usize::from(port / 64)];
+        let word = &self.shared.backend_ports[usize::from(port / 64)];
         let bit = 1 << (port % 64);
         // Without a store, the tc programs keep the cache line.
         if word.load(Relaxed) & bit == 0 {
@@ -126,11 +153,14 @@ impl ServiceTable {
         selectors: impl Iterator<Item = u64>,
         owners: impl Iterator<Item = u8>,
     ) {
-        let ring = &self.0.maglev_tables[number];
-        ring.backend_hashes
-            .iter()
-            .zip(selectors)
-            .for_each(|(word, value)| word.store(value, Relaxed));
+        let ring = &self.shared.maglev_tables[number];
+        store_all(&ring.backend_hashes, selectors);
         ring.slot_backends.iter().zip(owners).for_each(|(byte, value)| byte.store(value, Relaxed));
+    }
+}
+
+fn store_all(words: &[AtomicU64], values: impl IntoIterator<Item = u64>) {
+    for (word, value) in words.iter().zip(values) {
+        word.store(value, Relaxed);
     }
 }

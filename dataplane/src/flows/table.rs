@@ -281,15 +281,30 @@ impl Table {
 
     /// Adds a service flow, unless its bucket is full.
     pub fn insert_service_flow(&self, decision: &Decision, kind: ServiceFlow, flags: u64) -> bool {
+        self.insert_service_flow_with_acls(decision, kind, flags, 0)
+    }
+
+    /// Like [`Table::insert_service_flow`], for a flow whose packets pass two rows of the
+    /// [`AclTable`](super::AclTable): the sender's at `first_row`, and the receiver's after it. A
+    /// [`ServiceFlow::Lookup`] forwards no packet, and has no rows.
+    pub fn insert_service_flow_with_acls(
+        &self,
+        decision: &Decision,
+        kind: ServiceFlow,
+        flags: u64,
+        first_row: u16,
+    ) -> bool {
         let (admission, parameters) = match kind {
-            ServiceFlow::Stateless => (SERVICE_STATELESS, [0; 2]),
+            ServiceFlow::Stateless => (SERVICE_STATELESS, [0, first_row.into()]),
             ServiceFlow::Lookup { segment, backends: Backends::One(backend) } => {
                 (SERVICE_LOOKUP, [segment.0.into(), self.socket_hash(backend)])
             }
             ServiceFlow::Lookup { segment, backends: Backends::Ring(number) } => {
                 (SERVICE_LOOKUP, [segment.0.into(), number as u64])
             }
-            ServiceFlow::Tracked { last_word, .. } => (SERVICE_TRACKED, [last_word, 0]),
+            ServiceFlow::Tracked { last_word, .. } => {
+                (SERVICE_TRACKED, [last_word, first_row.into()])
+            }
         };
         let hash = self.service_hash(&decision.matched, kind);
         self.insert_with(decision, hash, admission, flags, parameters)
@@ -489,6 +504,12 @@ impl<'t> Entry<'t> {
     pub fn ring(&self) -> Option<usize> {
         let maglev_id = usize::try_from(self.slot.parameters[1].load(Relaxed)).ok();
         maglev_id.filter(|number| self.is_service_lookup() && *number < ServiceTable::MAGLEV_TABLES)
+    }
+
+    /// The first of the flow's rows in the [`AclTable`](super::AclTable), if it has any.
+    pub fn first_acl_row(&self) -> Option<u16> {
+        let row = u16::try_from(self.slot.parameters[1].load(Relaxed)).ok();
+        row.filter(|row| *row != 0 && self.is_service_flow() && !self.is_service_lookup())
     }
 
     /// Whether the flow is still waiting for its SYN-ACK.

@@ -1,5 +1,7 @@
 //! Evaluates the rules for a flow, and logs the verdict.
 
+use std::sync::Arc;
+
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::pipeline::Trace;
 
@@ -8,7 +10,7 @@ use crate::nat::client_snat;
 use crate::observe::trace::TraceEvent;
 use crate::packet::rewrite::Ends;
 use crate::tables::Tables;
-use crate::tables::connection_log::{Event, Judgement};
+use crate::tables::connection_log::{Event, Judgement, LogWriter};
 use crate::tables::conntrack::Meter;
 use crate::tables::host::is_alias;
 use crate::tables::policy::{Binding, Direction, DomainTag, Flow, Mode, Policy, Rules};
@@ -97,20 +99,31 @@ impl<'t> Acls<'t> {
         self.judge::<T>(state, &flow, earlier_domain)
     }
 
-    /// The first matching rule decides. The default is to deny.
+    /// Evaluates a flow, and counts a hit of the rule that decides.
     pub(super) fn judge<T: Trace>(
         self,
         state: &mut WorkerState,
         flow: &Flow,
         earlier_domain: DomainTag,
     ) -> Judgement {
+        let judgement = self.find_rule(flow, earlier_domain);
+        if let Some((rules, index)) = self.rule_of(judgement) {
+            rules.count_hit(index);
+        }
+        if self.mode() != Mode::Observe {
+            let Judgement { rule: number, is_of_network: of_network, allows, .. } = judgement;
+            state.trace::<T>(|| TraceEvent::Ruled { number, of_network, allows });
+        }
+        judgement
+    }
+
+    /// The first matching rule decides. The default is to deny.
+    pub(super) fn find_rule(self, flow: &Flow, earlier_domain: DomainTag) -> Judgement {
         if self.mode() == Mode::Observe {
             return Judgement { allows: true, ..Judgement::default() };
         }
-        let network_acl =
-            self.binding().and_then(|binding| binding.network.as_deref()).or(self.network_acl);
         let mut judgement = Judgement::default();
-        for (rules, is_of_network) in [(self.endpoint_acl, false), (network_acl, true)] {
+        for (rules, is_of_network) in self.in_order().into_iter().zip([false, true]) {
             let Some(rules) = rules else { continue };
             let result =
                 rules.evaluate(flow, self.binding().unwrap_or(rules.binding()), earlier_domain);
@@ -121,13 +134,25 @@ impl<'t> Acls<'t> {
                 break;
             }
         }
-        let Judgement { rule: number, is_of_network: of_network, allows, .. } = judgement;
-        state.trace::<T>(|| TraceEvent::Ruled { number, of_network, allows });
         judgement
     }
 
-    pub(super) fn is_logged(self) -> bool {
-        self.binding().is_some_and(|binding| binding.log.is_some())
+    /// The ACL and the index of the rule that decides.
+    pub(super) fn rule_of(self, judgement: Judgement) -> Option<(&'t Rules, u32)> {
+        self.in_order()[usize::from(judgement.is_of_network)].zip(judgement.rule)
+    }
+
+    /// Whether a DNS response or its expiry can change a flow's `judgement`.
+    pub(super) fn depends_on_domains(self, flow: &Flow, judgement: Judgement) -> bool {
+        let deciding = judgement.rule.map(|index| (judgement.is_of_network, index as usize));
+        self.in_order().into_iter().zip([false, true]).any(|(rules, is_of_network)| {
+            let first = rules.and_then(|rules| rules.first_domain_rule(flow));
+            first.is_some_and(|index| deciding.is_none_or(|last| (is_of_network, index) <= last))
+        })
+    }
+
+    pub(super) fn log_writer(self) -> Option<&'t Arc<LogWriter>> {
+        self.binding()?.log.as_ref()
     }
 
     /// Logs a verdict. The meter of a flow that `is_new` starts from zero.
@@ -139,7 +164,7 @@ impl<'t> Acls<'t> {
         meter: Option<Meter>,
         is_new: bool,
     ) {
-        let Some(log) = self.binding().and_then(|binding| binding.log.as_deref()) else { return };
+        let Some(log) = self.log_writer() else { return };
         log.write(Event {
             writer: log.id(),
             time: state.now,
@@ -177,6 +202,12 @@ impl<'t> Acls<'t> {
     #[inline(always)]
     fn edition_mask(self) -> u64 {
         self.endpoint_acl.map_or(u64::MAX >> 16, Rules::edition_mask)
+    }
+
+    /// The endpoint's ACL, and the network's with the endpoint's conditions.
+    fn in_order(self) -> [Option<&'t Rules>; 2] {
+        let bound_acl = self.binding().and_then(|binding| binding.network.as_deref());
+        [self.endpoint_acl, bound_acl.or(self.network_acl)]
     }
 
     fn binding(self) -> Option<&'t Binding> {

@@ -5,8 +5,11 @@
 //! the rule set. While that is unchanged, packets in both directions pass without
 //! evaluation, however many rules there are; when it changes, the flow's next packet is evaluated
 //! again.
+//!
+//! For service flows, `dataplane/xdp/acl.h` tracks allowed TCP connections in the same way.
 
 mod evaluate;
+mod fixed;
 mod flow_kind;
 
 use std::net::{IpAddr, SocketAddr};
@@ -32,6 +35,7 @@ use crate::tables::policy::{Direction, Flow, Mode, Policy};
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
 use evaluate::{Acls, Tuple};
+pub(crate) use fixed::FixedVerdict;
 use flow_kind::FlowKind;
 
 /// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL
@@ -240,7 +244,7 @@ fn track_flow<T: Trace>(
         flags,
         acls.stamp(opening.direction, judgement.domain),
     );
-    if acls.is_logged() {
+    if acls.log_writer().is_some() {
         let meter = find_flow(state, port, protocol, &opening.ends).map(|(entry, _)| entry.meter());
         let is_new = earlier_stamp.is_none_or(|stamp| stamp == UNEVALUATED);
         if is_new || !judgement.allows || acls.mode() == Mode::Observe {

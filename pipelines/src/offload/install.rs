@@ -22,7 +22,7 @@ use super::probe::{Prober, classify_one};
 use crate::context::state::WorkerState;
 use crate::tables::Tables;
 use crate::tables::conntrack::probe;
-use crate::{cache, walk};
+use crate::{acl, cache, walk};
 
 /// A packet that has missed the kernel's flow table.
 #[derive(Clone, Copy)]
@@ -41,6 +41,9 @@ pub struct Installer {
     /// The flow hashes of packets that missed the kernel's flow table and that this worker has not
     /// yet transmitted.
     unsent_packets: Vec<FlowHash>,
+    /// The SYNs that have yet to pass their receiver's ACL, each with the fields that it has there.
+    /// Until then, their flows lack a conntrack entry.
+    undelivered_syns: Vec<(Fields, Miss)>,
     /// Whether a reply flow was installed for a SYN since the last
     /// [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
@@ -59,6 +62,7 @@ impl Installer {
             devices: Arc::default(),
             prober,
             unsent_packets: Vec::with_capacity(BATCH),
+            undelivered_syns: Vec::with_capacity(BATCH),
             has_bypassed_reply: false,
             revocation_generation: 0,
             is_observing: false,
@@ -183,6 +187,8 @@ impl Installer {
     fn sync_conntrack(&mut self, state: &mut WorkerState, tables: &Tables, miss: &mut Miss) {
         let Segment { fields, tcp_flags, .. } = miss.segment;
         let devices = &*self.devices;
+        self.undelivered_syns
+            .retain(|(_, syn)| syn.segment.fields.without_dscp() != fields.without_dscp());
         let forward_flow = self.table.find_connection(&fields);
         let decision = forward_flow
             .map(|entry| entry.decision())
@@ -225,12 +231,52 @@ impl Installer {
         let Segment { fields, tcp_flags, .. } = miss.segment;
         let hash = self.record_unsent_packet(&fields);
         let Verdict::Forward(egress) = verdict else { return };
-        self.revoke_replies(tables, miss, egress, packet);
-        if tcp_flags & (FIN | RST) == 0
+        let Some(sent) = self.devices.parse_egress(tables, egress, packet.data()) else { return };
+        self.revoke_replies(miss, sent.fields);
+        let needs_flow = tcp_flags & (FIN | RST) == 0
             && self.devices.can_offload(tables, (packet.in_port, &fields), (egress, packet.data()))
-            && self.table.find(&fields, hash).is_none()
-        {
+            && self.table.find(&fields, hash).is_none();
+        if !needs_flow {
+            return;
+        }
+        if tcp_flags & (SYN | ACK) != SYN || !acl::applies_to(tables, egress.port) {
             self.install(state, tables, miss);
+        } else if self.undelivered_syns.len() < BATCH {
+            self.undelivered_syns.push((sent.fields, *miss));
+        }
+    }
+
+    /// Installs the flows of the SYNs among packets that have just passed their egress steps.
+    #[inline(always)]
+    pub(crate) fn install_after_egress(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        egress: Egress,
+        packets: &[Packet],
+    ) {
+        if !self.undelivered_syns.is_empty() {
+            self.install_delivered_syns(state, tables, egress, packets);
+        }
+    }
+
+    #[inline(never)]
+    fn install_delivered_syns(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        egress: Egress,
+        packets: &[Packet],
+    ) {
+        for packet in packets {
+            if let Some(sent) = self.devices.parse_egress(tables, egress, packet.data())
+                && sent.tcp_flags & (SYN | ACK) == SYN
+                && let Some(index) =
+                    self.undelivered_syns.iter().position(|(fields, _)| *fields == sent.fields)
+            {
+                let (_, miss) = self.undelivered_syns.swap_remove(index);
+                self.install(state, tables, &miss);
+            }
         }
     }
 
@@ -250,6 +296,7 @@ impl Installer {
     /// without reordering.
     #[inline(never)]
     pub(crate) fn mark_flushed(&mut self) {
+        self.undelivered_syns.clear();
         for hash in self.unsent_packets.drain(..) {
             self.table.complete_miss(hash);
         }
@@ -314,10 +361,8 @@ impl Installer {
 
     /// Revokes offloaded flows that match this packet's replies but would not reverse its NAT. They
     /// are left over from another connection.
-    fn revoke_replies(&self, tables: &Tables, miss: &Miss, egress: Egress, packet: &Packet) {
+    fn revoke_replies(&self, miss: &Miss, sent: Fields) {
         let ingress = miss.segment.fields;
-        let egress_flow = self.devices.parse_egress(tables, egress, packet.data());
-        let Some(Segment { fields: sent, .. }) = egress_flow else { return };
         let conflicts = |entry: &Entry<'_>, ingress: Fields| {
             entry.decision().result.sockets() != ingress.reversed().sockets()
         };

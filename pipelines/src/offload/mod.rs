@@ -14,7 +14,7 @@
 //!   the connection. SYNs and resets go to a worker, so the order of the recorded events does not
 //!   matter. The exception is a connection's first SYN-ACK, which is replayed before the client's
 //!   events.
-//! - The sweeper derives flows for all TCP connections of a client to a service from those of
+//! - The sweeper derives flows for all TCP connections of a client to a server from those of
 //!   single connections (`services`). They need no replay, since the programs update conntrack for
 //!   them.
 //! - Flows go on while the daemon is down. The programs then answer their senders' ARP and
@@ -24,6 +24,7 @@
 //! [`Decision`]: dataplane::flows::Decision
 //! [`Events`]: dataplane::flows::Events
 
+mod acl_rows;
 mod devices;
 mod index;
 mod install;
@@ -32,6 +33,7 @@ mod neighbors;
 mod observed;
 mod outage;
 mod probe;
+mod sample;
 mod scope;
 mod services;
 mod sweep;

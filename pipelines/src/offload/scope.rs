@@ -119,11 +119,10 @@ impl Scope {
             host,
             direct,
             crowding,
-            // These tables are ignored, since multicast, ESP and packets that need a new entry for
-            // an ACL are never offloaded.
+            talkative,
+            // These tables are ignored, since multicast and ESP are never offloaded.
             groups: _,
             inbound: _,
-            talkative: _,
             served: _,
         } = tables;
         if (exit, direct) != (&other.exit, &other.direct)
@@ -138,6 +137,9 @@ impl Scope {
             for client in crowding.iter() {
                 self.add(Key::NewConnections(client.segment));
             }
+        }
+        for port in talkative.iter().filter(|port| other.has_acl_flow_quota(**port)) {
+            self.add(Key::NewConnections(tables.port(*port).role.segment()));
         }
         for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
             self.add_port(id, port, other.port(id));

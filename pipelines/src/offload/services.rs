@@ -1,14 +1,6 @@
 //! Derives [service flows](dataplane::flows::ServiceFlow) from offloaded TCP connections, so that
-//! the same client's later connections to the service need no worker.
-//!
-//! A service flow generalises one connection to all client ports. That is correct if the client's
-//! port affects only the choice of backend and one NAT entry. A backend's connections on other
-//! ports need no entry, and get a stateless kind. Any table change that can affect a service flow
-//! revokes it.
-//!
-//! A client port that is also a backend's needs a worker, because the packet may belong to a
-//! connection in the other direction. Ephemeral ports are exempt for as long as no such connection
-//! was opened from the server's port.
+//! the same client's later connections to that server's port need no worker. Any table change that
+//! can affect a service flow revokes it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -17,30 +9,27 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
 use dataplane::flows::{Backends, Decision, Fields, ServiceFlow, ServiceTable, Table};
-use dataplane::ids::SegmentId;
 use dataplane::wire::protocol::TCP;
 
-use super::devices::Devices;
-use super::flags::{EPHEMERAL_CLIENTS, TRACKED};
-use super::probe::Prober;
+use super::acl_rows::{AclRows, Verdicts};
+use super::sample::{Context, Sample};
 use crate::context::state::WorkerState;
-use crate::nat::published::RELAY_MAC;
 use crate::packet::address::Socket;
-use crate::stateful::{self, AddressPair};
-use crate::tables::Tables;
-use crate::tables::conntrack::tracked::are_reply_ports;
 use crate::tables::conntrack::{Connection, IdleTimeout, Lookup, Target};
 use crate::tables::maps::Neighbor;
-use crate::tables::services::{Balance, Listener, Service, Services};
+use crate::tables::services::{Listener, Service};
 
 /// Installs service flows. It is part of the [`Sweeper`](super::Sweeper).
 #[derive(Default)]
 pub(super) struct ServiceFlows {
-    /// `None` until the tc programs can use the NAT table.
-    pub(super) service_table: Option<ServiceTable>,
+    /// `None` until the tc programs can use a conntrack table.
+    service_table: Option<ServiceTable>,
     /// The number of connections of a kind that service flows support, which workers have handled
-    /// while `service_table` was `None`.
-    pub(super) missed_connections: u64,
+    /// because the tc programs lacked the NAT table, and the ACL table.
+    pub(super) missed_connections: [u64; 2],
+    acl_rows: AclRows,
+    /// Whether a flow with ACL rows has left the table since the last sweep.
+    pub(super) has_unused_rows: bool,
     /// For each service flow that new connections since the last sweep would need: one of those
     /// connections, and their number.
     samples: HashMap<Decision, (Fields, u64)>,
@@ -48,29 +37,23 @@ pub(super) struct ServiceFlows {
     maglev_services: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
 }
 
-/// The parts of the sweeper that deriving service flows needs.
-pub(super) struct Context<'a> {
-    pub(super) table: &'a Table,
-    pub(super) devices: &'a Devices,
-    pub(super) tables: &'a Tables,
-    pub(super) prober: &'a mut Prober,
-    pub(super) state: &'a mut WorkerState,
-}
-
-/// The request and reply decisions of a connection that can be generalised to a service flow.
-struct Sample<'t> {
-    request: Decision,
-    reply: Decision,
-    segment: SegmentId,
-    services: &'t Services,
-    /// Whether this host tracks the connection: its client is local, and its server is a service or
-    /// a backend.
-    is_tracked: bool,
-    /// The [flags](super::flags) of its service flows.
-    flags: u64,
-}
-
 impl ServiceFlows {
+    pub(super) const fn service_table(&self) -> Option<&ServiceTable> {
+        self.service_table.as_ref()
+    }
+
+    /// The flows of the previous table must have been revoked.
+    pub(super) fn set_service_table(&mut self, table: ServiceTable, state: &WorkerState) {
+        self.report_connections(state);
+        let missed_connections = self.missed_connections;
+        *self = Self { service_table: Some(table), missed_connections, ..Self::default() };
+    }
+
+    pub(super) fn report_connections(&self, state: &WorkerState) {
+        if let Some(services) = &self.service_table {
+            self.acl_rows.report(services, state);
+        }
+    }
     /// Keeps a newly offloaded flow as a sample, if it belongs to one TCP connection.
     pub(super) fn add_sample(&mut self, decision: Decision) {
         let Decision { matched, .. } = decision;
@@ -82,8 +65,17 @@ impl ServiceFlows {
         }
     }
 
+    /// Ends a sweep of the flow table.
+    pub(super) fn finish_sweep(&mut self, context: Context<'_>) {
+        self.report_connections(context.state);
+        if std::mem::take(&mut self.has_unused_rows) {
+            self.acl_rows.free_unused(context.table);
+        }
+        self.install(context);
+    }
+
     /// Installs service flows for the samples collected since the last call.
-    pub(super) fn install(&mut self, mut context: Context<'_>) {
+    fn install(&mut self, mut context: Context<'_>) {
         let samples = std::mem::take(&mut self.samples);
         if samples.is_empty() || context.table.is_traced() {
             return;
@@ -92,11 +84,8 @@ impl ServiceFlows {
         let mut excluded_segments = HashSet::new();
         for (fields, count) in samples.into_values() {
             let Some(sample) = context.build_sample(fields, count) else { continue };
-            let Some(service_table) = &self.service_table else {
-                self.missed_connections += count;
-                continue;
-            };
-            if excluded_segments.insert(sample.segment) {
+            let Some(service_table) = self.table_for(&sample, count) else { continue };
+            if sample.services.is_some() && excluded_segments.insert(sample.segment) {
                 let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
                 for port in ports {
                     service_table.exclude_port(port);
@@ -112,17 +101,76 @@ impl ServiceFlows {
         }
     }
 
+    /// The service table, if the tc programs have the conntrack tables that a sample needs.
+    /// Otherwise its `count` connections are missed.
+    fn table_for(&mut self, sample: &Sample<'_>, count: u64) -> Option<&ServiceTable> {
+        let table = self.service_table.as_ref();
+        let [needs_nat, needs_acls] = sample.needed_tables();
+        let lacks_nat = needs_nat && !table.is_some_and(ServiceTable::has_nat);
+        let lacks_acls = needs_acls && table.and_then(ServiceTable::acls).is_none();
+        self.missed_connections[0] += count * u64::from(lacks_nat);
+        self.missed_connections[1] += count * u64::from(lacks_acls);
+        table.filter(|_| !lacks_nat && !lacks_acls)
+    }
+
     fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
-        let Sample { request, reply, segment, services, is_tracked, flags } = *sample;
-        let flows = [without_client_port(request, 0), without_client_port(reply, 1)];
-        if !is_tracked {
-            return flows
-                .iter()
-                .try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless, flags));
+        let Sample { request, reply, verdicts, flags, .. } = sample;
+        if let Some(verdict) = verdicts.iter().flatten().next() {
+            let parameters = context.state.flows.kernel_parameters(&verdict.entry);
+            self.service_table.as_ref()?.set_acl_conntrack(parameters);
         }
+        let [request_kinds, reply_kinds] = match sample.is_tracked {
+            true => self.prepare_nat(context, sample)?,
+            false => [(ServiceFlow::Stateless, None); 2],
+        };
+        let [client_verdict, server_verdict] = verdicts.clone();
+        // Install the reply direction first, so that it is ready for the first SYN-ACK.
+        let directions = [
+            (without_client_port(*reply, 1), reply_kinds, &[server_verdict, client_verdict]),
+            (without_client_port(*request, 0), request_kinds, verdicts),
+        ];
+        for (flow, (forwarding, lookup), verdicts) in directions {
+            self.insert(context, &flow, forwarding, verdicts, *flags)?;
+            if let Some(lookup) = lookup {
+                self.insert(context, &flow, lookup, &[None, None], *flags)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Installs a service flow unless it exists. `None` if there is no room.
+    fn insert(
+        &mut self,
+        Context { table, devices, .. }: &Context<'_>,
+        decision: &Decision,
+        kind: ServiceFlow,
+        verdicts: &Verdicts,
+        flags: u64,
+    ) -> Option<()> {
+        let from = devices.find(decision.matched.device)?.port;
+        if table.has_service_flow(&decision.matched, kind) {
+            return Some(());
+        }
+        let is_inserted = match verdicts {
+            _ if !devices.has_free_slot(from) => false,
+            [None, None] => table.insert_service_flow(decision, kind, flags),
+            _ => self.acl_rows.insert(self.service_table.as_ref()?.acls()?, verdicts, |row| {
+                table.insert_service_flow_with_acls(decision, kind, flags, row)
+            }),
+        };
+        is_inserted.then(|| devices.take_slot(from))
+    }
+
+    /// Gives the tc programs what they need to add a sample's NAT entries. Returns, for requests
+    /// and for replies, the kind of the flow that forwards them and of the one that selects it.
+    fn prepare_nat(
+        &mut self,
+        context: &Context<'_>,
+        &Sample { request, segment, services, .. }: &Sample<'_>,
+    ) -> Option<[(ServiceFlow, Option<ServiceFlow>); 2]> {
         let [client, service] = request.matched.sockets();
         let [source, backend] = request.result.sockets();
-        let vip_service = services.find(Listener { protocol: TCP, socket: service.into() });
+        let vip_service = services?.find(Listener { protocol: TCP, socket: service.into() });
         let (station, idle) = match vip_service {
             Some(balanced) => {
                 (balanced.backend_at(backend.into())?.station, balanced.settings().idle)
@@ -156,17 +204,11 @@ impl ServiceFlows {
             None => Backends::One(backend),
         };
         self.service_table.as_ref()?.set_conntrack(connections.kernel_parameters(&entry));
-        // Install the reply direction first, so that it is ready for the first SYN-ACK.
         let selectors = [(backend, backends), (service, Backends::One(backend))];
-        for (flow, (selector, backends)) in flows.iter().zip(selectors).rev() {
-            context.insert(
-                flow,
-                ServiceFlow::Tracked { selector, last_word: entry.mac_word() },
-                flags,
-            )?;
-            context.insert(flow, ServiceFlow::Lookup { segment, backends }, flags)?;
-        }
-        Some(())
+        Some(selectors.map(|(selector, backends)| {
+            let forwarding = ServiceFlow::Tracked { selector, last_word: entry.mac_word() };
+            (forwarding, Some(ServiceFlow::Lookup { segment, backends }))
+        }))
     }
 
     /// How the tc programs choose among a service's backends. `None` if there is no room for its
@@ -201,73 +243,6 @@ impl ServiceFlows {
     }
 }
 
-impl<'a> Context<'a> {
-    /// Checks whether a connection can be generalised. `count` new connections had the same match,
-    /// apart from the source port.
-    fn build_sample(&mut self, fields: Fields, count: u64) -> Option<Sample<'a>> {
-        let Self { tables, devices, .. } = *self;
-        let (segment, services) = network_of(tables, devices, &fields)?;
-        let server = Listener { protocol: TCP, socket: fields.sockets()[1].into() };
-        let service = services.find(server);
-        let is_for_service = service.is_some() || services.has_backend(server);
-        // Of other connections, the client's direction is the one with several flows to one
-        // destination port.
-        if !(is_for_service || count > 1) {
-            return None;
-        }
-        let request = self.prober.decide_flow(self.state, tables, devices, fields)?;
-        let reply =
-            self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;
-        let is_tracked = is_for_service && fields.tunnel().is_none();
-        let [client, backend] = request.result.sockets();
-        let has_ephemeral_clients = is_for_service
-            && are_reply_ports(backend.port(), client.port())
-            && !self.state.connections.may_have_low_client_port(backend.port());
-        let flags = if has_ephemeral_clients { TRACKED | EPHEMERAL_CLIENTS } else { TRACKED };
-        let sample = Sample { request, reply, segment, services, is_tracked, flags };
-        let ports =
-            [devices.end(tables, &request.matched)?.0, devices.end(tables, &request.result)?.0];
-        let addresses = [client, backend].map(|socket| socket.ip().into());
-        let pair = AddressPair { ports, segment, protocol: TCP, addresses };
-        let gateway = tables.segment(segment)?.gateway.as_ref()?.mac;
-        let is_bridged = !request.decrements_ttl
-            && !reply.decrements_ttl
-            && request.result.mac_addresses().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
-        let can_kernel_balance = service.is_none_or(|service| {
-            service.settings().affinity.is_none()
-                && service.settings().balance == Balance::Maglev
-                && service.backends().len() <= ServiceTable::MAX_BACKENDS
-        });
-        let is_eligible = is_bridged
-            && can_kernel_balance
-            && (is_tracked || !request.translates() && !reply.translates())
-            && request.matched.has_ports()
-            && reply.result.reversed() == request.matched.without_dscp()
-            && !stateful::prevents_service_flows(self.state, tables, &pair)
-            && (has_ephemeral_clients || !self.is_backend_port(&sample, client.port()))
-            && (is_for_service || !self.is_backend_port(&sample, backend.port()));
-        is_eligible.then_some(sample)
-    }
-
-    /// Whether `port` may be a backend's port.
-    fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
-        let port_filters =
-            [sample.services.backend_ports(), self.state.connections.backend_ports()];
-        port_filters.iter().any(|filter| filter.may_contain(port))
-    }
-
-    /// Installs a service flow unless it exists. `None` if there is no room.
-    fn insert(&self, decision: &Decision, kind: ServiceFlow, flags: u64) -> Option<()> {
-        let from = self.devices.find(decision.matched.device)?.port;
-        if self.table.has_service_flow(&decision.matched, kind) {
-            return Some(());
-        }
-        let is_inserted = self.devices.has_free_slot(from)
-            && self.table.insert_service_flow(decision, kind, flags);
-        is_inserted.then(|| self.devices.take_slot(from))
-    }
-}
-
 /// Wildcards the client's port in a decision. `client` is 0 for the source port, and 1 for the
 /// destination port.
 fn without_client_port(decision: Decision, client: usize) -> Decision {
@@ -276,16 +251,4 @@ fn without_client_port(decision: Decision, client: usize) -> Decision {
         ports[client] = 0;
         fields.with_ports(ports)
     })
-}
-
-/// The network in which a flow arrives, with its services. `None` for a flow from the host's
-/// kernel.
-fn network_of<'t>(
-    tables: &'t Tables,
-    devices: &Devices,
-    fields: &Fields,
-) -> Option<(SegmentId, &'t Services)> {
-    let (port, segment) = devices.end(tables, fields)?;
-    let services = tables.segment(segment)?.services.as_deref()?;
-    (!tables.port(port).bars.is_host_port()).then_some((segment, services))
 }

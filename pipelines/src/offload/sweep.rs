@@ -19,8 +19,9 @@ use super::index::Index;
 use super::migrate;
 use super::outage::{LEASE_NS, Outage};
 use super::probe::Prober;
+use super::sample::Context;
 use super::scope::Scope;
-use super::services::{Context, ServiceFlows};
+use super::services::ServiceFlows;
 use crate::acl;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_ENCAP_LEN, V6_ENCAP_LEN};
@@ -120,21 +121,32 @@ impl Sweeper {
     }
 
     /// The number of TCP connections of a kind that service flows support, which workers have
-    /// handled for lack of a [service table](Self::set_service_table).
+    /// handled for lack of a [service table](Self::set_service_table) with the NAT table.
     pub const fn missed_connections(&self) -> u64 {
-        self.services.missed_connections
+        self.services.missed_connections[0]
     }
 
-    /// Installs service flows from now on. The tc programs must use the current NAT table, which
-    /// must not be replaced.
+    /// Like [`Sweeper::missed_connections`], for lack of the ACL table.
+    pub const fn missed_acl_connections(&self) -> u64 {
+        self.services.missed_connections[1]
+    }
+
+    /// Installs service flows from now on. The conntrack tables that the tc programs use must be
+    /// the current ones, and must not be replaced.
     pub fn set_service_table(&mut self, table: ServiceTable) {
-        self.services.service_table = Some(table);
+        self.services.set_service_table(table, &self.state);
+    }
+
+    /// Adds the connections that the kernel has opened to the hit counters of ACLs and to the
+    /// connection log. Every sweep does that too.
+    pub fn report_connections(&self) {
+        self.services.report_connections(&self.state);
     }
 
     /// The table that service flows share with the tc programs; `None` until
     /// [`Sweeper::set_service_table`].
     pub const fn service_table(&self) -> Option<&ServiceTable> {
-        self.services.service_table.as_ref()
+        self.services.service_table()
     }
 
     /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now`
@@ -203,10 +215,10 @@ impl Sweeper {
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
-        if let Some(shared) = &services.service_table {
+        if let Some(shared) = services.service_table() {
             shared.set_time(now, clock);
         }
-        services.install(Context { table: &table, devices, tables, prober, state });
+        services.finish_sweep(Context { table: &table, devices, tables, prober, state });
     }
 
     /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the
@@ -297,6 +309,7 @@ impl Sweeper {
         if notes.flags.fetch_or(SWEPT_AS_RETIRED, Relaxed) & SWEPT_AS_RETIRED == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         } else if idle_ns >= LINGER_NS {
+            self.services.has_unused_rows |= entry.first_acl_row().is_some();
             self.index.free_slot(entry);
         }
     }
@@ -409,6 +422,10 @@ impl Sweeper {
         for (to, overhead) in self.port_counters(tables, &decision.result) {
             to.tx_packets.add(packets);
             to.tx_bytes.add(bytes + packets * overhead);
+        }
+        // The tc programs add the bytes of a service flow to each connection's meter.
+        if entry.is_service_flow() {
+            return true;
         }
         for (end, direction) in
             [(&decision.matched, Direction::Sent), (&decision.result, Direction::Received)]

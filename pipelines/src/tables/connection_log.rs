@@ -65,9 +65,12 @@ pub struct Judgement {
 }
 
 impl EventQueue {
-    /// Takes the events that are queued now.
+    /// Takes the events that are queued now, in the order of their times. Those of service flows
+    /// are queued later than a worker's.
     pub fn take(&self) -> Vec<Event> {
-        (0..self.0.len()).map_while(|_| self.0.pop()).collect()
+        let mut events: Vec<_> = (0..self.0.len()).map_while(|_| self.0.pop()).collect();
+        events.sort_by_key(|event| event.time);
+        events
     }
 }
 
@@ -101,8 +104,12 @@ impl LogWriter {
     pub(crate) fn write(&self, event: Event) {
         let is_admitted = event.meter.is_some() || self.untracked_limit.admits(event.time);
         if !is_admitted || self.queue.0.push(event).is_err() {
-            self.missed.fetch_add(1, Relaxed);
+            self.add_missed(1);
         }
+    }
+
+    pub(crate) fn add_missed(&self, count: u64) {
+        self.missed.fetch_add(count, Relaxed);
     }
 }
 

@@ -39,21 +39,20 @@ const MAX_EXPIRY_INTERVAL: u32 = 60;
 /// announce their backends.
 const ADOPTION_SECONDS: u32 = 30;
 
-/// The NAT table moves to a BPF array, where the tc programs can use it, after this many
+/// A conntrack table moves to a BPF array, where the tc programs can use it, after this many
 /// connections. A BPF array is always fully resident in memory, but by then most pages of the tmpfs
 /// file are too.
 const CONNECTIONS_BEFORE_TRACKING: u64 = 4096;
 
-/// Whether the tc programs use the NAT table.
+/// Which conntrack tables the tc programs use.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum Tracking {
     /// The programs of an earlier process may still be loaded.
     #[default]
     Inherited,
-    Off,
-    /// Conntrack in the tc programs has been enabled, or enabling it has failed. It is not
-    /// attempted again.
-    Attempted,
+    /// For the NAT table and the ACL table: whether the tc programs have got it, or that has
+    /// failed. It is not attempted again.
+    Attempted([bool; 2]),
 }
 
 pub(crate) struct Connections {
@@ -150,7 +149,7 @@ impl Connections {
             self.reset_unserved(datapath, &datapath.tables, &Scope::ALL);
         }
         if let Err(error) = self.maintain_tracking(datapath) {
-            tracing::warn!(%error, "service flows are unavailable, so workers open every connection to a service");
+            tracing::warn!(%error, "service flows are unavailable, so workers open every tracked connection");
         }
         let nat = self.tables.nat();
         if nat.tracking_generation() == 0 || nat.memory().is_persistent() {
@@ -159,27 +158,35 @@ impl Connections {
         self.prepare_tables(datapath, &datapath.tables)
     }
 
-    /// Lets the tc programs create conntrack entries themselves, once workers have created
+    /// Lets the tc programs create a table's entries themselves, once workers have created
     /// `CONNECTIONS_BEFORE_TRACKING` of them.
     fn maintain_tracking(&mut self, datapath: &Datapath<'_>) -> Result<(), Box<dyn Error>> {
         let offload = datapath.offload.zip(datapath.programs).filter(|_| !datapath.is_taking_over);
         let Some((FlowOffload { sweeper, .. }, programs)) = offload else { return Ok(()) };
         if self.tc_tracking == Tracking::Inherited {
-            self.tc_tracking = Tracking::Off;
+            self.tc_tracking = Tracking::Attempted([false; 2]);
             programs.stop_tracking()?;
         }
-        let needs_tracking = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
-        if self.tc_tracking == Tracking::Attempted || !needs_tracking {
+        let missed =
+            [sweeper.borrow().missed_connections(), sweeper.borrow().missed_acl_connections()];
+        let needed @ [needs_nat, needs_acl] =
+            missed.map(|count| count >= CONNECTIONS_BEFORE_TRACKING);
+        if self.tc_tracking == Tracking::Attempted(needed) {
             return Ok(());
         }
-        self.tc_tracking = Tracking::Attempted;
-        if !self.tables.nat().is_bpf_usable() {
-            let previous = Arc::clone(self.tables.nat());
-            self.tables.move_nat_to_array()?;
-            self.switch_tables(datapath, &previous)?;
+        self.tc_tracking = Tracking::Attempted(needed);
+        for (index, is_needed) in needed.into_iter().enumerate() {
+            let previous = self.tables.current();
+            if is_needed && !previous[index].is_bpf_usable() {
+                self.tables.move_to_array(index)?;
+                self.switch_tables(datapath, &previous)?;
+            }
         }
-        let nat_fd = self.tables.nat().file().ok_or("the NAT table has no file")?;
-        sweeper.borrow_mut().set_service_table(programs.start_tracking(nat_fd)?);
+        let nat = needs_nat.then(|| self.tables.nat().file().ok_or("the NAT table has no file"));
+        let acl = needs_acl
+            .then(|| self.tables.acl().files_with_meters().ok_or("the ACL table has no file"));
+        let services = programs.start_tracking_in(nat.transpose()?, acl.transpose()?)?;
+        sweeper.borrow_mut().set_service_table(services);
         Ok(())
     }
 
@@ -232,7 +239,7 @@ impl Connections {
         let [nat, acl] = next.uses_conntrack();
         // A table from a hot restart is copied only if it is needed.
         let needs_nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
-        let previous = Arc::clone(self.tables.nat());
+        let previous = self.tables.current();
         if !self.tables.move_to_files([needs_nat, acl], now) {
             return Ok(());
         }
@@ -243,20 +250,23 @@ impl Connections {
     }
 
     /// Gives the current tables to the workers and to the sweeper of offloaded flows. Workers add
-    /// entries to `previous_nat` until they are paused, so it is copied only then.
+    /// entries to the `previous` tables until they are paused, so those are copied only then.
     fn switch_tables(
         &mut self,
         datapath: &Datapath<'_>,
-        previous_nat: &Arc<conntrack::Table>,
+        previous: &[Arc<conntrack::Table>; 2],
     ) -> Result<(), PlaneError> {
         Ok(datapath.workers.replace_conntrack(|| {
-            if !Arc::ptr_eq(previous_nat, self.tables.nat()) {
-                self.tables.nat().copy_slots(previous_nat, datapath.now());
+            let tables = self.tables.current();
+            for (table, previous) in tables.iter().zip(previous) {
+                if !Arc::ptr_eq(table, previous) {
+                    table.copy_slots(previous, datapath.now());
+                    table.copy_meters(previous);
+                }
             }
             if !datapath.is_taking_over {
                 self.tables.pin();
             }
-            let tables = self.tables.current();
             if let Some(offload) = datapath.offload {
                 offload.sweeper.borrow_mut().set_conntrack(tables.clone());
             }

@@ -6,8 +6,7 @@
 //! next start looks for. That start copies the entries into a new file, since IDs and the size may
 //! differ. A hot restart maps the same file.
 //!
-//! The NAT table moves from its tmpfs file to a BPF array when the tc programs need it for service
-//! flows.
+//! A table moves from its tmpfs file to a BPF array when the tc programs need it for service flows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -284,13 +283,13 @@ impl ConntrackTables {
         has_changed
     }
 
-    /// Replaces the NAT table with an empty one that the tc programs can use. The entries still
-    /// have to be copied.
-    pub(super) fn move_nat_to_array(&mut self) -> Result<(), Box<dyn Error>> {
+    /// Replaces the NAT table (0) or the ACL table (1) with an empty one that the tc programs can
+    /// use. The entries still have to be copied.
+    pub(super) fn move_to_array(&mut self, index: usize) -> Result<(), Box<dyn Error>> {
         if Pins::tables_dir() == TABLES && !Pins::are_persistent() {
             return Err("the BPF file system ends with heddle's mount namespace".into());
         }
-        self.tables[0].move_to_file(&mut self.directories.arrays, self.time_origin)
+        self.tables[index].move_to_file(&mut self.directories.arrays, self.time_origin)
     }
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.

@@ -100,17 +100,22 @@ impl Connection {
         }
     }
 
-    /// Encodes the connection into a cache line, except for `source`, for which there is no room. A
-    /// flag records whether `source` differs from the client's port.
     pub(super) fn write(&self, line: &Line) {
+        for (word, value) in line.0.iter().zip(self.to_words()) {
+            word.store(value, Ordering::Relaxed);
+        }
+    }
+
+    /// Encodes the connection as a cache line, except for `source`, for which there is no room. A
+    /// flag records whether `source` differs from the client's port.
+    #[inline(always)]
+    pub(crate) fn to_words(self) -> [u64; 8] {
         let [a, b] = self.client.address.to_words();
         let [c, d] = self.service.address.to_words();
         let [e, f] = self.backend.address.to_words();
         let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
         let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
-        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, self.mac_word()]) {
-            word.store(value, Ordering::Relaxed);
-        }
+        [a, b, c, d, e, f, ports, self.mac_word()]
     }
 
     /// The last word of the stored entry, which packs the protocol, the flags and the MAC address.

@@ -1,5 +1,5 @@
 //! Two byte counters for each slot, for the connection log. They belong to this process, and are
-//! not part of the table's layout.
+//! not part of the table's layout. For service flows, `dataplane/xdp/acl.h` writes them too.
 
 use dataplane::shm::SharedLines;
 use dataplane::sync::{AtomicU64, Ordering};
@@ -10,6 +10,12 @@ use super::{Found, Hint, Table, WAYS};
 /// Refers to the byte counters of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Meter(u32);
+
+impl Meter {
+    pub(crate) const fn of_slot(number: u32) -> Self {
+        Self(number)
+    }
+}
 
 impl From<Hint> for Meter {
     #[inline(always)]
@@ -26,15 +32,42 @@ impl Found<'_> {
 }
 
 impl Table {
-    /// Counts bytes from now on. The counters' pages are allocated as they are used.
+    /// Counts bytes from now on. The counters' pages are allocated as they are used, unless the
+    /// table is a BPF array: then they are one too.
     #[cfg(not(loom))]
     pub fn enable_meters(&self) {
         let layout = dataplane::shm::Layout { name: *b"heddlMET", version: 1 };
         let lines = self.capacity().div_ceil(METERS_PER_LINE);
         self.meters.get_or_init(|| {
-            SharedLines::create("heddle-meters", layout, lines)
-                .unwrap_or_else(|_| SharedLines::heap(lines))
+            let memory = match self.is_bpf_usable() {
+                true => SharedLines::create_array(None, layout, lines),
+                false => SharedLines::create("heddle-meters", layout, lines),
+            };
+            memory.unwrap_or_else(|_| SharedLines::heap(lines))
         });
+    }
+
+    /// The descriptors with which the tc programs use this table for ACLs: its own, and that of its
+    /// meters, which this call enables.
+    #[cfg(not(loom))]
+    pub fn files_with_meters(&self) -> Option<[std::os::fd::BorrowedFd<'_>; 2]> {
+        self.enable_meters();
+        Some([self.file()?, self.meters.get()?.fd()?])
+    }
+
+    /// Copies the counts of a table whose [slots were copied](Table::copy_slots).
+    #[cfg(not(loom))]
+    pub fn copy_meters(&self, from: &Self) {
+        if from.meters.get().is_none() {
+            return;
+        }
+        self.enable_meters();
+        for (slot, _) in from.slots().filter(|(_, state)| state.0 != 0) {
+            let meter = Hint::of(slot).into();
+            let [sent, received] = from.metered_bytes(meter);
+            self.add_bytes(meter, false, sent);
+            self.add_bytes(meter, true, received);
+        }
     }
 
     /// The bytes that the connection's endpoint has sent and received.

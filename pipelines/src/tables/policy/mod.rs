@@ -15,8 +15,8 @@ pub use condition::{AddressSet, Condition, PublishedPorts, SharedSet};
 pub use ranges::Ranges;
 pub use resolved::ResolvedAddresses;
 pub use rule::{Direction, Flow, Rule};
-pub(crate) use rules::DomainTag;
 pub use rules::{Binding, Mode, Rules};
+pub(crate) use rules::{DomainTag, HitCounter};
 
 /// An endpoint's ACL and DSCP marking.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

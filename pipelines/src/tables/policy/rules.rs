@@ -59,6 +59,19 @@ pub enum Mode {
 /// entry, so that the flow outlives the resolved address.
 pub(crate) type DomainTag = u16;
 
+/// The hit counter of one rule.
+#[derive(Clone)]
+pub(crate) struct HitCounter {
+    classifier: Arc<Classifier>,
+    index: u32,
+}
+
+impl HitCounter {
+    pub(crate) fn add(&self, hits: u64) {
+        self.classifier.hits[self.index as usize].fetch_add(hits, Relaxed);
+    }
+}
+
 impl Rules {
     /// Compiles rules, which are matched in this order.
     pub fn new(rules: Vec<Rule>) -> Self {
@@ -130,22 +143,43 @@ impl Rules {
     /// flow.
     pub fn judge(&self, flow: &Flow) -> Option<(u32, bool)> {
         let judgement = self.evaluate(flow, &self.binding, 0);
-        Some((judgement.rule?, judgement.allows))
+        let index = judgement.rule?;
+        self.count_hit(index);
+        Some((index, judgement.allows))
     }
 
-    /// Evaluates a flow of the endpoint with `binding`, and counts a hit. A container whose
-    /// identity is unknown matches a rule that denies, and none that allows.
+    pub(crate) fn count_hit(&self, index: u32) {
+        self.classifier.hits[index as usize].fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn hit_counter(&self, index: u32) -> HitCounter {
+        HitCounter { classifier: Arc::clone(&self.classifier), index }
+    }
+
+    /// The index of the first rule with a domain that can match a flow.
+    pub(crate) fn first_domain_rule(&self, flow: &Flow) -> Option<usize> {
+        self.classifier.first_match(flow, |index| {
+            self.conditions_of(index).any(|condition| matches!(condition, Condition::Domain(_)))
+        })
+    }
+
+    fn conditions_of(&self, index: usize) -> impl Iterator<Item = &Condition> {
+        self.conditions.get(index).into_iter().flatten()
+    }
+
+    /// Evaluates a flow of the endpoint with `binding`. A container whose identity is unknown
+    /// matches a rule that denies, and none that allows.
     pub(crate) fn evaluate(
         &self,
         flow: &Flow,
         binding: &Binding,
         earlier_domain: DomainTag,
     ) -> Judgement {
-        let Classifier { rules, hits, .. } = &*self.classifier;
-        let conditions_of = |index: usize| self.conditions.get(index).into_iter().flatten();
+        let rules = &self.classifier.rules;
         let mut lacks_identity = false;
         let found = self.classifier.first_match(flow, |index| {
-            let results = conditions_of(index)
+            let results = self
+                .conditions_of(index)
                 .map(|condition| condition.check(flow, binding, earlier_domain));
             let result = results.min().unwrap_or(Match::Yes);
             lacks_identity |= result == Match::Unknown;
@@ -153,10 +187,10 @@ impl Rules {
         });
         let mut judgement = Judgement { lacks_identity, ..Judgement::default() };
         if let Some(index) = found {
-            hits[index].fetch_add(1, Relaxed);
             judgement.rule = u32::try_from(index).ok();
             judgement.allows = rules[index].allows;
-            judgement.domain = conditions_of(index)
+            judgement.domain = self
+                .conditions_of(index)
                 .find_map(|condition| condition.domain_tag(binding))
                 .unwrap_or(0);
         }

@@ -124,11 +124,22 @@ impl Offloaded {
     /// flows need veth hooks on both ports, so this thread enters a new network namespace to get a
     /// second device.
     pub(super) fn with_services(bench: Bench, capacity: usize) -> Self {
+        Self::with_tables(bench, capacity, [true, false])
+    }
+
+    /// Like [`Offloaded::with_services`], with a choice of the tables that the tc programs get.
+    pub(super) fn with_tables(
+        bench: Bench,
+        capacity: usize,
+        [has_nat, has_acl]: [bool; 2],
+    ) -> Self {
         netns::isolated(Netns::current).unwrap().unwrap().enter().unwrap();
         Netlink::open().unwrap().add_veth("near", "far", 1, None).unwrap();
         let mut offloaded = Self::new(bench);
         let tables = [67, 257].map(|seed| shareable_table(capacity, seed));
-        let services = offloaded.programs.start_tracking(tables[0].file().unwrap()).unwrap();
+        let nat = tables[0].file().filter(|_| has_nat);
+        let acl = tables[1].files_with_meters().filter(|_| has_acl);
+        let services = offloaded.programs.start_tracking_in(nat, acl).unwrap();
         offloaded.set_conntrack(tables);
         offloaded.sweeper.set_service_table(services);
         offloaded.change_device(|device| device.id = DeviceId::private(2));
@@ -142,6 +153,11 @@ impl Offloaded {
     /// The NAT entries that the worker and the tc programs have created, as of the last sweep.
     pub(super) fn created_entries(&mut self) -> u64 {
         self.bench.switch().state().balancing.begun.read() + self.sweeper_counters.begun.read()
+    }
+
+    /// Like [`Offloaded::created_entries`], for the conntrack table of ACLs.
+    pub(super) fn created_acl_entries(&mut self) -> u64 {
+        self.bench.switch().state().balancing.allowed.read() + self.sweeper_counters.allowed.read()
     }
 
     /// Simulates a kernel whose tc programs cannot validate partial checksums.

@@ -68,6 +68,16 @@ fn service_flows_change_nothing_if_every_port_is_a_backend_port() {
     compare_service_flows(|tables| super::services::set_tasks(tables, [1, 0]), keeps_tasks);
 }
 
+#[test]
+fn service_flows_change_nothing_between_endpoints_with_acls() {
+    let add_acls = |tables: &mut Tables| {
+        set_backends(tables, &[(1, 1)]);
+        set_acl(tables, 0, &[OUTBOUND_ONLY]);
+        set_acl(tables, 1, &[ANY]);
+    };
+    compare_service_flows(add_acls, |_| true);
+}
+
 fn compare_service_flows(add_services: fn(&mut Tables), is_wanted: fn(&Step) -> bool) {
     // Table changes are rare here, since most disable service flows. Restarts are omitted, since
     // they would reload the tc programs.
@@ -84,7 +94,7 @@ fn compare_service_flows(add_services: fn(&mut Tables), is_wanted: fn(&Step) -> 
         .prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6 | 7, .. }))
         .prop_filter("unwanted", is_wanted);
     let service_bench = || bench(add_services);
-    let offloaded = Offloaded::with_services(service_bench(), 1 << 14);
+    let offloaded = Offloaded::with_tables(service_bench(), 1 << 14, [true; 2]);
     let SwitchPair { syn_hits, .. } = run_differential(offloaded, service_bench(), steps);
     assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");
 }

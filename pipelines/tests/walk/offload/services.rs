@@ -143,7 +143,7 @@ fn changes_that_affect_new_connections_revoke_service_flows() {
 }
 
 #[test]
-fn service_flows_are_not_installed_with_affinity_least_connections_or_acls() {
+fn service_flows_are_not_installed_with_affinity_least_connections_or_marking() {
     for bench in unsupported_services() {
         let offloaded = with_service_flows(bench);
         assert!(offloaded.flows() > 0);
@@ -158,7 +158,7 @@ fn only_connections_that_service_flows_support_count_as_missed() {
     assert_eq!(unsupported_services().map(count_missed), [0; 3]);
 }
 
-/// Services with affinity, with least connections, and behind an ACL.
+/// Services with affinity, with least connections, and with a client whose packets are marked.
 fn unsupported_services() -> [Bench; 3] {
     let bench_with = |settings| {
         let (listener, service) = service(VIPS[0], TCP, &BACKENDS);
@@ -167,7 +167,7 @@ fn unsupported_services() -> [Bench; 3] {
     [
         bench_with(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
         bench_with(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
-        with_backends(&BACKENDS).and(|tables| set_acl(tables, 0, &[ANY])),
+        with_backends(&BACKENDS).and(|tables| crate::policy::set_dscp(tables, 0, 46)),
     ]
 }
 

@@ -4,11 +4,13 @@
 //! The test makes the API calls of Docker's driver itself, so a container can stay unidentified for
 //! as long as its probes take.
 
+use api::show::flows;
 use tests::prelude::*;
 
 use super::internet::{Internet, SITES};
 use super::probes::{PORTS, Probe, Prober};
 use super::reference::{Attempt, End, Rule, Workload};
+use super::service_flows::start_service_flows;
 use crate::cluster::{start_cluster, wait_for_network, without_objects};
 use crate::dns::resolve_udp;
 
@@ -35,6 +37,10 @@ fn compare(hosts: usize, offload: &str) {
     let seed =
         env_number("HEDDLE_SEED", 67_u64) * 4 + hosts as u64 + 2 * u64::from(offload == "off");
     let mut world = World::start(hosts, offload, Random::new(seed));
+    if offload == "auto" {
+        world.add_busy_pairs();
+    }
+    let mut used_service_flows = 0;
     let mut allowed = 0;
     let mut total = 0;
     for step in 1..=short_or_full(30, 400) {
@@ -48,8 +54,16 @@ fn compare(hosts: usize, offload: &str) {
             _ => world.change(),
         }
         allowed += world.check(step);
+        // Each host has service flows from here until its next restart or upgrade.
+        if offload == "auto" && step % 30 == 5 {
+            world.start_service_flows();
+        }
+        if offload == "auto" && (5..15).contains(&(step % 30)) {
+            used_service_flows += world.check_service_flows(step);
+        }
         total += world.probes().len();
     }
+    assert!(offload == "off" || used_service_flows > 0, "no service flow was used");
     assert!(allowed > total / 10 && allowed < total * 9 / 10, "{allowed} of {total} are allowed");
     println!(
         "figure: access rules: {total} connections agree with the reference, {allowed} of them allowed"
@@ -58,6 +72,8 @@ fn compare(hosts: usize, offload: &str) {
 
 struct World {
     namespaces: Vec<Container>,
+    /// A client and a server on each host, in another network.
+    busy_pairs: Vec<[Container; 2]>,
     prober: Prober,
     internet: Internet,
     testbed: Testbed<Overlay>,
@@ -96,6 +112,7 @@ impl World {
         }
         let mut world = Self {
             namespaces,
+            busy_pairs: Vec::new(),
             prober,
             internet,
             testbed,
@@ -119,6 +136,67 @@ impl World {
         });
         world.testbed.on(0).create("services", &service).unwrap();
         world
+    }
+
+    fn add_busy_pairs(&mut self) {
+        for host in 0..self.hosts {
+            let client = self.testbed.on(host);
+            let name = format!("busy{host}");
+            let subnet = format!("10.64.{host}.0/24");
+            let network = json!({ "name": name, "driver": "bridge", "subnets": [subnet] });
+            client.create("networks", &network).unwrap();
+            let pair = ["client", "server"].map(|role| {
+                let namespace = self.testbed.add_namespace(&format!("{name}-{role}"));
+                let endpoint = json!({
+                    "name": format!("{name}-{role}"),
+                    "network": name,
+                    "kind": "veth",
+                    "netns": namespace.netns_name(),
+                    "acl": ["allow any"],
+                });
+                client.create("endpoints", &endpoint).unwrap();
+                namespace
+            });
+            let service = json!({
+                "name": name,
+                "network": name,
+                "vip": format!("10.64.{host}.200"),
+                "ports": [{ "target": PORTS[0] }],
+                "backends": [{ "endpoint": format!("{name}-server") }],
+            });
+            client.create("services", &service).unwrap();
+            serve(&pair[1], PORTS[0], 0);
+            self.busy_pairs.push(pair);
+        }
+    }
+
+    /// Gives both conntrack tables to each host's tc programs.
+    fn start_service_flows(&self) {
+        for (host, [client, _]) in self.busy_pairs.iter().enumerate() {
+            let vip = ip(&format!("10.64.{host}.200"));
+            start_service_flows(&self.testbed.on(host), || drop(open(client, (vip, PORTS[0]))));
+        }
+    }
+
+    /// Repeats the TCP probes so that they get service flows, which the next change has to revoke.
+    /// Returns the number of such flows that have forwarded packets.
+    fn check_service_flows(&mut self, step: usize) -> usize {
+        let mut probes = self.probes();
+        probes.retain(|probe| probe.protocol == "tcp");
+        let twice = Vec::from_iter(probes.iter().flat_map(|probe| [*probe; 2]));
+        let mut used_flows = 0;
+        for probes in [twice, probes] {
+            self.check_probes(step, &probes);
+            // A listing sweeps the flow table first.
+            let flows = (0..self.hosts).flat_map(|host| {
+                self.testbed.on(host).show_as::<flows::View>("flows?limit=65536").flows
+            });
+            let is_used = |flow: &flows::Flow| {
+                flow.matched.map(|end| end.port) == [None, Some(PORTS[1])] && flow.packets > 0
+            };
+            used_flows = flows.filter(is_used).count();
+        }
+        used_flows
     }
 
     fn change(&mut self) {
@@ -241,14 +319,17 @@ impl World {
                 self.check_lookup(slot);
             }
         }
-        let probes = self.probes();
+        self.check_probes(step, &self.probes())
+    }
+
+    fn check_probes(&mut self, step: usize, probes: &[Probe]) -> usize {
         let expected =
             BTreeSet::from_iter(probes.iter().copied().filter(|probe| self.is_allowed(probe)));
         let started = Instant::now();
-        let mut passed = self.prober.run(&probes, &expected);
+        let mut passed = self.prober.run(probes, &expected);
         // A change holds on its own host once it is acknowledged, and reaches the other one later.
         while self.hosts > 1 && passed != expected && started.elapsed() < TIMEOUT {
-            passed = self.prober.run(&probes, &expected);
+            passed = self.prober.run(probes, &expected);
         }
         assert!(
             passed == expected,

@@ -7,12 +7,12 @@ pub(super) fn parse_entries(text: &str) -> Vec<Connection> {
     text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
-fn recent(testbed: &Testbed, filter: &str) -> Vec<Connection> {
+pub(super) fn recent(testbed: &Testbed, filter: &str) -> Vec<Connection> {
     parse_entries(&testbed.run(&format!("observe --recent --json {filter}")))
 }
 
 /// The sum of the series of a metric that have `label`.
-fn metric(testbed: &Testbed, name: &str, label: &str) -> u64 {
+pub(super) fn metric(testbed: &Testbed, name: &str, label: &str) -> u64 {
     let text = crate::metrics::scrape(testbed.host().netns()).unwrap();
     let series = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
     series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()

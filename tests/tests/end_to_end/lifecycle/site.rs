@@ -132,10 +132,15 @@ impl Site {
         }
     }
 
-    /// Connects to the local service until the kernel has a service flow for it. Its backends must
-    /// be listening.
+    /// Connects to the local service and through an ACL, until the kernel has a service flow for
+    /// each. The servers must be listening.
     pub(super) fn start_service_flows(&self) {
-        let service = SocketAddr::new(ip(LOCAL_VIP), ECHO_PORT);
+        for server in [LOCAL_VIP, "10.9.1.12"] {
+            self.start_service_flow(SocketAddr::new(ip(server), ECHO_PORT));
+        }
+    }
+
+    fn start_service_flow(&self, service: SocketAddr) {
         let is_service_flow = |flow: &flows::Flow| {
             flow.matched[0].port.is_none() && flow.matched[1].address == service.ip()
         };

@@ -39,20 +39,22 @@ pub(crate) fn offload(guest: &Guest) {
 }
 
 /// The BPF verifier must accept the conntrack programs, and new connections to a service must then
-/// bypass the workers.
+/// bypass the workers, with and without an ACL.
 pub(crate) fn service_flows(guest: &Guest) {
     let (_lan, client) = (Lan::new(guest).bring_up(), guest.namespace("client"));
     guest.host().run("ip netns add client");
-    let heddle = Heddle::start(guest, CONFIGURATION);
-    client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
-    // More concurrent connections would overflow the server's listen queue of 128.
-    for _ in 0..42 {
-        client.run(&format!("vm-agent exchange 10.0.9.200:{} 100 1", echo::PORT));
+    for port in [r#""veth""#, r#""veth", acl = ["allow any"]"#] {
+        let heddle = Heddle::start(guest, &CONFIGURATION.replace(r#""veth""#, port));
+        client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
+        // More concurrent connections would overflow the server's listen queue of 128.
+        for _ in 0..42 {
+            client.run(&format!("vm-agent exchange 10.0.9.200:{} 100 1", echo::PORT));
+        }
+        for vip in ["10.0.9.200", "fd00:9::200"] {
+            heddle.wait_for_offload(20, || client.check_tcp(vip.parse().unwrap(), echo::PORT));
+        }
+        heddle.stop();
     }
-    for vip in ["10.0.9.200", "fd00:9::200"] {
-        heddle.wait_for_offload(20, || client.check_tcp(vip.parse().unwrap(), echo::PORT));
-    }
-    heddle.stop();
 }
 
 pub(crate) fn parent_offload(guest: &Guest) {
