@@ -44,9 +44,11 @@ SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdic
 #define PREFER_TRACKING(skb, programs, index) (void)0
 #else
 #define PREFER_TRACKING tail_call
-#define find_service_flow(table, packet, bytes, backlog, unmarked, now) ((void)(backlog), MISS)
+#define find_service_flow(table, packet, bytes, backlog, unmarked, now, is_from_host) ((void)(backlog), MISS)
 SECTION("maps") struct map filters = {MAP_PROG_ARRAY, 4, 4, 1, 0};
 SECTION("maps") struct map classifiers = {MAP_PROG_ARRAY, 4, 4, 2, 0};
+/* Not part of `classifiers`, since a pinned map has to keep its size. */
+SECTION("maps") struct map host_classifier = {MAP_PROG_ARRAY, 4, 4, 1, 0};
 #endif
 
 /* Tells packets apart whose verdicts can interleave on one CPU: since Linux 6.18, PREEMPT_RT lets one softirq preempt another. */
@@ -111,7 +113,7 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
     return 1;
 }
 
-/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Devices of the host have no service flows. */
+/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Parents and guests have no service flows. */
 INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now, int has_worker, int is_guest)
 {
     struct packet packet = {.key.device = device};
@@ -133,8 +135,8 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
     }
     if (slot != MISS)
         slot = admit(table, flow_at(table, slot), own, &packet, now) ? slot : MISS;
-    else if ((tunnel || is_from_container) && packet.key.protocol == TCP)
-        slot = find_service_flow(table, &packet, skb->len, has_worker ? of_exact : 0, unmarked, now);
+    else if (!(device & PARENT) && packet.key.protocol == TCP)
+        slot = find_service_flow(table, &packet, skb->len, has_worker ? of_exact : 0, unmarked, now, !tunnel && !is_from_container);
     if (slot != MISS) {
         __sync_fetch_and_add(&flow_at(table, slot)->packets, 1);
         __sync_fetch_and_add(&flow_at(table, slot)->bytes, skb->len);
@@ -331,6 +333,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 /* Egress of the host's TAP. */
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
+    PREFER_TRACKING(skb, &host_classifier, 0);
     struct table *flows = single_entry(&table);
     if (!flows)
         return TC_NEXT;

@@ -8,8 +8,10 @@ enum { HAS_NAT = 0x74626c00, HAS_ACLS };
 
 enum { RINGS = 32, RING_SLOTS = 65537, RING_BACKENDS = 256 };
 
-/* A bit of `user_flags`: see `pipelines/src/offload/mod.rs`. */
-enum { EPHEMERAL_CLIENTS = 64, FIRST_EPHEMERAL_PORT = 32768 };
+/* Bits of `user_flags`: see `pipelines/src/offload/mod.rs`. */
+enum { EPHEMERAL_CLIENTS = 64, ONLY_ACLS = 128 };
+
+enum { FIRST_EPHEMERAL_PORT = 32768 };
 
 /* A Maglev table. */
 struct ring {
@@ -219,12 +221,13 @@ INLINE int may_be_reversed(const struct services *shared, const struct flow *flo
     u64 is_backend = shared->backend_ports[mask_index(1024, client_port / 64)] >> client_port % 64;
     u64 is_exempt = flow->user_flags / EPHEMERAL_CLIENTS & client_port / FIRST_EPHEMERAL_PORT;
     u64 opens_reverse = is_reply & packet->tcp_flags / SYN & ~packet->tcp_flags / ACK;
-    return is_backend & (~is_exempt | opens_reverse) & 1;
+    return is_backend & (~is_exempt | opens_reverse) & ~flow->user_flags / ONLY_ACLS & 1;
 }
 
 /* The service flow of a TCP packet that has no other flow, or MISS. `unmarked` is its hash without ports and DSCP, and
  * `backlog` is null if there is no worker. Overwrites the packet's key. */
-INLINE u32 find_service_flow(struct table *table, struct packet *packet, u32 bytes, const struct backlog *backlog, u64 unmarked, u64 now)
+INLINE u32 find_service_flow(struct table *table, struct packet *packet, u32 bytes, const struct backlog *backlog, u64 unmarked, u64 now,
+                             const int is_from_host)
 {
     u32 is_reply = 0, slot = MISS;
 #pragma nounroll
@@ -242,7 +245,7 @@ INLINE u32 find_service_flow(struct table *table, struct packet *packet, u32 byt
     u64 kind = flow_at(table, slot)->admission;
     if (kind == STATELESS)
         return is_reply ? track(table, shared, packet, bytes, slot, unmarked, now, 0, 1) : track(table, shared, packet, bytes, slot, unmarked, now, 0, 0);
-    if (kind == LOOKUP && LOADED(HAS_NAT))
+    if (kind == LOOKUP && !is_from_host && LOADED(HAS_NAT))
         return is_reply ? track(table, shared, packet, bytes, slot, unmarked, now, 1, 1) : track(table, shared, packet, bytes, slot, unmarked, now, 1, 0);
     return MISS;
 }

@@ -7,7 +7,7 @@
 //! | fast path | a bridged packet that no stage reads | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`] |
-//! | service flow | two addresses whose packets only NAT and ACLs read | [`prevents_service_flows`] |
+//! | service flow | two addresses whose packets only NAT and ACLs read | [`only_acls_inspect`], or else [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A
 //! *bridged* packet is unicast IP for another MAC address than the gateway's. The receiver's ACL
@@ -273,6 +273,16 @@ pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
 /// connections.
 pub(crate) fn inspects_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
     STAGES.iter().any(|stage| (stage.inspects_pair)(state, tables, pair))
+}
+
+/// Whether no stage but that of ACLs [inspects](inspects_pair) two addresses, and a service flow
+/// can repeat that one.
+pub(crate) fn only_acls_inspect(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
+    let inspecting = STAGES.iter().filter(|stage| (stage.inspects_pair)(state, tables, pair));
+    (ACL_STAGE.inspects_pair)(state, tables, pair)
+        && inspecting.count() == 1
+        && !(ACL_STAGE.prevents_service_flows)(state, tables, pair)
+        && !pair.has_guest(tables)
 }
 
 /// Whether a stage prevents service flows between two addresses, so that each connection must be

@@ -85,12 +85,14 @@ impl AclTable {
         row.is_logged.store(is_logged.into(), Relaxed);
     }
 
-    /// A row's counts since the last call.
-    pub fn take_counts(&self, number: u16) -> AclCounts {
+    /// A row's counts since the last call, if it has any.
+    pub fn take_counts(&self, number: u16) -> Option<AclCounts> {
         let Row { opened, inserted, unlogged, .. } = &self.rows[usize::from(number)];
-        let [opened, inserted, unlogged] =
-            [opened, inserted, unlogged].map(|count| count.swap(0, Relaxed));
-        AclCounts { opened, inserted, unlogged }
+        let counts = [opened, inserted, unlogged];
+        counts.iter().any(|count| count.load(Relaxed) != 0).then(|| {
+            let [opened, inserted, unlogged] = counts.map(|count| count.swap(0, Relaxed));
+            AclCounts { opened, inserted, unlogged }
+        })
     }
 
     /// Takes at least the events that are in the log now, and ends even if more keep arriving.

@@ -48,7 +48,8 @@ static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
 
 /// The tc programs that have a variant for service flows, each with the program array and index
 /// through which it tail-calls that variant.
-const TRACKING_PROGRAMS: [(&str, &str, u32); 3] = [
+const TRACKING_PROGRAMS: [(&str, &str, u32); 4] = [
+    (Hook::HostLink.program_name(), "host_classifier", 0),
     ("heddle_veth", "classifiers", 0),
     ("heddle_tunnel", "classifiers", 1),
     (VETH_FILTER, "filters", 0),
@@ -163,7 +164,7 @@ impl Programs {
         &self.table
     }
 
-    /// Enables [service flows](super::ServiceFlow) in the veth and tunnel programs, with the BPF
+    /// Enables [service flows](super::ServiceFlow) in the tc programs, with the BPF
     /// array `conntrack` as their NAT table. Loading takes over 100 ms, and the programs stay
     /// loaded after the process exits.
     pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
@@ -202,6 +203,10 @@ impl Programs {
         self.table.retire_service_flows();
         let mut loaded = Vec::new();
         for (name, array, index) in TRACKING_PROGRAMS {
+            // All service flows from the host's kernel pass an ACL.
+            if name == Hook::HostLink.program_name() && acl.is_none() {
+                continue;
+            }
             let program = self.load_program(&object, name, &constants);
             let program = program.map_err(|errno| Error::Program(name.to_owned(), errno))?;
             loaded.push((map_of(&self.object, array)?, index, program));

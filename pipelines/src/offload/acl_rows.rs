@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use dataplane::flows::{AclTable, ServiceTable, Table};
+use dataplane::flows::{AclTable, DeviceId, ServiceTable, Table};
 use dataplane::time::Nanos;
 
 use crate::acl::FixedVerdict;
@@ -12,10 +12,14 @@ use crate::context::state::WorkerState;
 /// The verdicts at a flow's sender and at its receiver; `None` for an end without an ACL.
 pub(super) type Verdicts = [Option<FixedVerdict>; 2];
 
+/// A flow's ingress and egress devices.
+type Path = [DeviceId; 2];
+
 /// The rows that are in use. A flow has two, from an even number on.
 pub(super) struct AclRows {
     /// By the number of the first row.
-    verdicts: BTreeMap<u16, Verdicts>,
+    flows: BTreeMap<u16, (Path, Verdicts)>,
+    flow_counts: BTreeMap<Path, usize>,
     free_rows: Vec<u16>,
 }
 
@@ -23,20 +27,24 @@ impl Default for AclRows {
     fn default() -> Self {
         // In a flow, zero stands for no row.
         let free_rows = (2..AclTable::ROWS).step_by(2).rev().collect();
-        Self { verdicts: BTreeMap::new(), free_rows }
+        Self { flows: BTreeMap::new(), flow_counts: BTreeMap::new(), free_rows }
     }
 }
 
 impl AclRows {
-    /// Fills two rows, and calls `insert_flow` with the first one's number. Returns false if there
-    /// are no free rows, or if that call does.
+    /// Fills two rows, and calls `insert_flow` with the first one's number. Returns whether that has
+    /// succeeded. A path gets at most half as many rows as are free, so that the clients of one
+    /// published port leave room for others.
     pub(super) fn insert(
         &mut self,
         acls: &AclTable,
+        path: Path,
         verdicts: &Verdicts,
         insert_flow: impl FnOnce(u16) -> bool,
     ) -> bool {
-        let Some(&first_row) = self.free_rows.last() else { return false };
+        let count = self.flow_counts.get(&path).copied().unwrap_or(0);
+        let has_room = count < self.free_rows.len() / 2;
+        let Some(&first_row) = self.free_rows.last().filter(|_| has_room) else { return false };
         for (row, verdict) in (first_row..).zip(verdicts) {
             let entry = verdict.as_ref().map(|verdict| verdict.entry.to_words());
             acls.set_row(row, entry, verdict.as_ref().is_some_and(FixedVerdict::is_logged));
@@ -44,7 +52,8 @@ impl AclRows {
         let is_inserted = insert_flow(first_row);
         if is_inserted {
             self.free_rows.pop();
-            self.verdicts.insert(first_row, verdicts.clone());
+            self.flows.insert(first_row, (path, verdicts.clone()));
+            self.flow_counts.insert(path, count + 1);
         }
         is_inserted
     }
@@ -53,16 +62,18 @@ impl AclRows {
     pub(super) fn report(&self, services: &ServiceTable, state: &WorkerState) {
         let Some(acls) = services.acls() else { return };
         for event in acls.take_events() {
-            if let Some(verdicts) = self.verdicts.get(&(event.row & !1))
+            if let Some((_, verdicts)) = self.flows.get(&(event.row & !1))
                 && let Some(verdict) = &verdicts[usize::from(event.row & 1)]
             {
                 verdict.log(&event, services.time_at(Nanos(event.clock_ns)));
             }
         }
-        for (first_row, verdicts) in &self.verdicts {
+        for (first_row, (_, verdicts)) in &self.flows {
             for (row, verdict) in (*first_row..).zip(verdicts) {
-                if let Some(verdict) = verdict {
-                    verdict.count(state, acls.take_counts(row));
+                if let Some(verdict) = verdict
+                    && let Some(counts) = acls.take_counts(row)
+                {
+                    verdict.count(state, counts);
                 }
             }
         }
@@ -71,11 +82,12 @@ impl AclRows {
     /// Frees the rows of the flows that have left the table. Their connections must have been
     /// [reported](Self::report).
     pub(super) fn free_unused(&mut self, table: &Table) {
-        if self.verdicts.is_empty() {
-            return;
-        }
         let used: HashSet<_> = table.entries().filter_map(|entry| entry.first_acl_row()).collect();
-        let unused = self.verdicts.extract_if(.., |row, _| !used.contains(row));
-        self.free_rows.extend(unused.map(|(row, _)| row));
+        for (row, (path, _)) in self.flows.extract_if(.., |row, _| !used.contains(row)) {
+            self.free_rows.push(row);
+            if let Some(count @ 2..) = self.flow_counts.remove(&path) {
+                self.flow_counts.insert(path, count - 1);
+            }
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{DeviceId, Fields, SLOTS, Segment};
+use dataplane::flows::{Decision, DeviceId, Fields, SLOTS, Segment};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::offload::Offload;
 use dataplane::pipeline::Egress;
@@ -14,6 +14,7 @@ use dataplane::wire::vlan::Tag;
 
 use crate::nat::published::RELAY_MAC;
 use crate::packet::outer::Decap;
+use crate::stateful::AddressPair;
 use crate::tables::fdb::Key;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Features, Role, Tables};
@@ -242,6 +243,14 @@ impl Devices {
                 tables.peers.find(peer.into()).zip(tables.vnis.find(Some(vni)))
             }
         }
+    }
+
+    /// A flow's ports, and its network and addresses on arrival.
+    pub(super) fn address_pair(&self, tables: &Tables, flow: &Decision) -> Option<AddressPair> {
+        let (from, segment) = self.end(tables, &flow.matched)?;
+        let (to, _) = self.end(tables, &flow.result)?;
+        let addresses = flow.matched.sockets().map(|socket| socket.ip().into());
+        Some(AddressPair { ports: [from, to], segment, protocol: flow.matched.protocol, addresses })
     }
 
     /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to

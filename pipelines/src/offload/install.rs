@@ -15,7 +15,7 @@ use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::{EPHEMERAL_CLIENTS, STALE_EVENTS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS, TRACKED};
 use super::neighbors;
 use super::observed::is_selected;
 use super::probe::{Prober, classify_one};
@@ -319,15 +319,16 @@ impl Installer {
     #[cold]
     fn revoke_wildcards(&self, state: &WorkerState) {
         for entry in self.table.entries().filter(Entry::is_live) {
-            let has_ephemeral_clients =
-                entry.metadata().flags.load(Relaxed) & EPHEMERAL_CLIENTS != 0;
+            let flags = entry.metadata().flags.load(Relaxed);
+            let has_ephemeral_clients = flags & EPHEMERAL_CLIENTS != 0;
+            let ignores_nat = !entry.is_service_flow() || flags & ONLY_ACLS != 0;
             let is_tracked = |socket: &SocketAddr| {
                 let connections = &state.connections;
                 let address = socket.ip().into();
                 let is_server = has_ephemeral_clients && socket.port() != 0;
                 connections.has_return_path(address, state.tick)
                     || is_server && connections.may_have_low_client_port(socket.port())
-                    || !entry.is_service_flow() && connections.is_translated(address, state.tick)
+                    || ignores_nat && connections.is_translated(address, state.tick)
             };
             let Decision { matched, result, .. } = entry.decision();
             let sockets = [matched.sockets(), result.sockets()];

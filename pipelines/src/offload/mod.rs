@@ -59,4 +59,7 @@ mod flags {
     /// The service flow matches ephemeral client ports even if backends have them.
     /// `dataplane/xdp/services.h` reads this flag.
     pub(super) const EPHEMERAL_CLIENTS: u64 = 64;
+    /// Only ACLs read the ports of the service flow's packets, so it depends on conntrack as a flow
+    /// for any ports does. `dataplane/xdp/services.h` reads this flag.
+    pub(super) const ONLY_ACLS: u64 = 128;
 }

@@ -16,7 +16,7 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::packet::parse::MacAddresses;
-use crate::stateful::{self, AddressPair};
+use crate::stateful;
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
 use crate::tables::{Role, Tables};
@@ -219,10 +219,6 @@ fn depends_on_ports(
     devices: &Devices,
     decision: &Decision,
 ) -> bool {
-    let locations = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
-    let [Some((from, segment)), Some((to, _))] = locations else { return true };
-    let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
-    let pair =
-        AddressPair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };
+    let Some(pair) = devices.address_pair(tables, decision) else { return true };
     decision.translates() || stateful::inspects_pair(state, tables, &pair)
 }

@@ -1,12 +1,13 @@
 //! Decides whether one offloaded TCP connection can be generalised to a [service
 //! flow](dataplane::flows::ServiceFlow), which matches all client ports.
-//!
 //! That is correct if the client's port affects only the choice of backend, one NAT entry, and one
-//! entry for each end's ACL. A backend's connections on other ports need no NAT entry.
+//! entry for each end's ACL. There are two cases:
 //!
-//! A client port that is also a backend's needs a worker, because the packet may belong to a
-//! connection in the other direction. Ephemeral ports are exempt for as long as no such connection
-//! was opened from the server's port, or the client is no backend.
+//! - Without its ACLs, the connection would have flows for any ports.
+//! - It is bridged, to or from a service or a backend. A backend's connections on other ports need
+//!   no NAT entry. A client port that is also a backend's needs a worker, because the packet may
+//!   belong to a connection in the other direction. Ephemeral ports are exempt for as long as no
+//!   such connection was opened from the server's port.
 
 use dataplane::flows::{Decision, Fields, ServiceTable, Table};
 use dataplane::ids::{PortId, SegmentId};
@@ -14,12 +15,11 @@ use dataplane::wire::protocol::TCP;
 
 use super::acl_rows::Verdicts;
 use super::devices::Devices;
-use super::flags::{EPHEMERAL_CLIENTS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, TRACKED};
 use super::probe::Prober;
 use crate::acl::{self, FixedVerdict};
 use crate::context::state::WorkerState;
 use crate::nat::published::RELAY_MAC;
-use crate::packet::address::Address;
 use crate::packet::rewrite::Ends;
 use crate::stateful::{self, AddressPair};
 use crate::tables::Tables;
@@ -41,6 +41,7 @@ pub(super) struct Sample<'t> {
     pub(super) request: Decision,
     pub(super) reply: Decision,
     pub(super) segment: SegmentId,
+    /// The network's services; `None` if only ACLs read the connection's ports.
     pub(super) services: Option<&'t Services>,
     /// Whether the connection has a NAT entry on this host: its client is local, and its server is
     /// a service or a backend.
@@ -68,73 +69,85 @@ impl<'a> Context<'a> {
     pub(super) fn build_sample(&mut self, fields: Fields, count: u64) -> Option<Sample<'a>> {
         let Self { tables, devices, .. } = *self;
         let (from, segment) = devices.end(tables, &fields)?;
-        let network = tables.segment(segment)?;
-        let services = network.services.as_deref();
-        let server = Listener { protocol: TCP, socket: fields.sockets()[1].into() };
-        let service = services.and_then(|services| services.find(server));
-        let is_for_service =
-            service.is_some() || services.is_some_and(|services| services.has_backend(server));
-        // Of other connections, the client's direction is the one with several flows to one
+        let services = tables.segment(segment)?.services.as_deref();
+        // The program of the host's TAP has no NAT table.
+        let services = services.filter(|_| !tables.port(from).bars.is_host_port());
+        // Except for a service, the client's direction is known only by its several flows to one
         // destination port.
-        if tables.port(from).bars.is_host_port() || !(is_for_service || count > 1) {
+        if count == 1 && !is_for_service(services?, &fields) {
             return None;
         }
         let request = self.prober.decide_flow(self.state, tables, devices, fields)?;
         let reply =
             self.prober.decide_flow(self.state, tables, devices, request.result.reversed())?;
-        let is_tracked = is_for_service && fields.tunnel().is_none();
+        if !request.matched.has_ports() || reply.result.reversed() != fields.without_dscp() {
+            return None;
+        }
+        let ports = devices.address_pair(tables, &request)?.ports;
+        let sample = Sample {
+            request,
+            reply,
+            segment,
+            services: None,
+            is_tracked: false,
+            verdicts: self.fixed_verdicts(ports, &request)?,
+            flags: TRACKED | ONLY_ACLS,
+        };
+        if sample.has_acl() && self.only_acls_read(&request) && self.only_acls_read(&reply) {
+            return Some(sample);
+        }
+        self.with_services(sample, services?, ports)
+    }
+
+    /// Whether a flow would match any ports, if its ends had no ACLs.
+    fn only_acls_read(&self, flow: &Decision) -> bool {
+        let Self { tables, devices, .. } = *self;
+        let pair = devices.address_pair(tables, flow);
+        // A service flow does not refresh a learned MAC address.
+        !devices.learns_macs(tables, &flow.matched)
+            && !flow.translates()
+            && pair.is_some_and(|pair| stateful::only_acls_inspect(self.state, tables, &pair))
+    }
+
+    /// Checks a connection whose ports NAT reads too.
+    fn with_services(
+        &self,
+        sample: Sample<'a>,
+        services: &'a Services,
+        ports: [PortId; 2],
+    ) -> Option<Sample<'a>> {
+        let Sample { request, reply, segment, .. } = sample;
+        let is_for_service = is_for_service(services, &request.matched);
+        let is_tracked = is_for_service && request.matched.tunnel().is_none();
         let [client, backend] = request.result.sockets();
-        let addresses = [client, backend].map(|socket| socket.ip().into());
-        let [is_client_backend, is_server_backend] =
-            addresses.map(|address| self.may_be_backend(services, address));
-        let has_ephemeral_clients = (is_for_service || !is_client_backend)
+        let has_ephemeral_clients = is_for_service
             && are_reply_ports(backend.port(), client.port())
             && !self.state.connections.may_have_low_client_port(backend.port());
         let flags = if has_ephemeral_clients { TRACKED | EPHEMERAL_CLIENTS } else { TRACKED };
-        let ports = [from, devices.end(tables, &request.result)?.0];
-        let verdicts = self.fixed_verdicts(ports, &request)?;
-        let sample = Sample { request, reply, segment, services, is_tracked, verdicts, flags };
+        let addresses = [client, backend].map(|socket| socket.ip().into());
         let pair = AddressPair { ports, segment, protocol: TCP, addresses };
-        let gateway = network.gateway.as_ref().map(|gateway| gateway.mac);
-        let is_router = |mac| mac == RELAY_MAC || Some(mac) == gateway;
+        let gateway = self.tables.segment(segment)?.gateway.as_ref()?.mac;
         let is_bridged = !request.decrements_ttl
             && !reply.decrements_ttl
-            && !request.result.mac_addresses().into_iter().any(is_router);
-        let can_kernel_balance = service.is_none_or(|service| {
+            && request.result.mac_addresses().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
+        let can_kernel_balance = services.find(server_of(&request.matched)).is_none_or(|service| {
             service.settings().affinity.is_none()
                 && service.settings().balance == Balance::Maglev
                 && service.backends().len() <= ServiceTable::MAX_BACKENDS
         });
         let is_eligible = is_bridged
-            && (services.is_some() || sample.has_acl())
             && can_kernel_balance
             && (is_tracked || !request.translates() && !reply.translates())
-            && request.matched.has_ports()
-            && reply.result.reversed() == request.matched.without_dscp()
-            && !stateful::prevents_service_flows(self.state, tables, &pair)
-            && (has_ephemeral_clients || !self.is_backend_port(&sample, client.port()))
-            && (is_for_service
-                || !is_server_backend
-                || !self.is_backend_port(&sample, backend.port()));
-        is_eligible.then_some(sample)
+            && !stateful::prevents_service_flows(self.state, self.tables, &pair)
+            && (has_ephemeral_clients || !self.is_backend_port(services, client.port()))
+            && (is_for_service || !self.is_backend_port(services, backend.port()));
+        is_eligible.then_some(Sample { services: Some(services), is_tracked, flags, ..sample })
     }
 
     /// Whether `port` may be a backend's port.
-    pub(super) fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
-        sample.services.is_some_and(|services| {
-            let port_filters = [services.backend_ports(), self.state.connections.backend_ports()];
-            port_filters.iter().any(|filter| filter.may_contain(port))
-        })
-    }
-
-    /// Whether a NAT entry may have this address as its backend, before the services change again.
-    fn may_be_backend(&self, services: Option<&Services>, address: Address) -> bool {
-        let WorkerState { connections, tick, .. } = &*self.state;
-        services.is_some_and(|services| {
-            services.has_backend_at(TCP, address)
-                || connections.has_aborted(address, *tick)
-                || connections.is_translated(address, *tick)
-        })
+    pub(super) fn is_backend_port(&self, services: &Services, port: u16) -> bool {
+        let port_filters = [services.backend_ports(), self.state.connections.backend_ports()];
+        port_filters.iter().any(|filter| filter.may_contain(port))
     }
 
     /// `None` if an end has an ACL that a worker has to apply to each connection.
@@ -152,4 +165,12 @@ impl<'a> Context<'a> {
             verdict_at(to, Direction::Received, &request.result)?,
         ])
     }
+}
+
+fn server_of(request: &Fields) -> Listener {
+    Listener { protocol: TCP, socket: request.sockets()[1].into() }
+}
+
+fn is_for_service(services: &Services, request: &Fields) -> bool {
+    services.find(server_of(request)).is_some() || services.has_backend(server_of(request))
 }

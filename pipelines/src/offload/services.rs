@@ -85,8 +85,10 @@ impl ServiceFlows {
         for (fields, count) in samples.into_values() {
             let Some(sample) = context.build_sample(fields, count) else { continue };
             let Some(service_table) = self.table_for(&sample, count) else { continue };
-            if sample.services.is_some() && excluded_segments.insert(sample.segment) {
-                let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
+            if let Some(services) = sample.services
+                && excluded_segments.insert(sample.segment)
+            {
+                let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(services, *port));
                 for port in ports {
                     service_table.exclude_port(port);
                 }
@@ -154,9 +156,13 @@ impl ServiceFlows {
         let is_inserted = match verdicts {
             _ if !devices.has_free_slot(from) => false,
             [None, None] => table.insert_service_flow(decision, kind, flags),
-            _ => self.acl_rows.insert(self.service_table.as_ref()?.acls()?, verdicts, |row| {
-                table.insert_service_flow_with_acls(decision, kind, flags, row)
-            }),
+            _ => {
+                let acls = self.service_table.as_ref()?.acls()?;
+                let path = [decision.matched.device, decision.result.device];
+                self.acl_rows.insert(acls, path, verdicts, |row| {
+                    table.insert_service_flow_with_acls(decision, kind, flags, row)
+                })
+            }
         };
         is_inserted.then(|| devices.take_slot(from))
     }

@@ -121,8 +121,8 @@ fn measure_sockets(
         return Ok(());
     }
     context.show_progress(row);
-    let opens_connections = workload == SocketWorkload::Connections;
-    if opens_connections && !context.options.quick {
+    // Streams then use service flows too, which update conntrack for each packet.
+    if !context.options.quick {
         for (_, pair) in pairs {
             replicated_connections(pair, &[], WARM_UP, context.cancel)?;
         }
@@ -131,8 +131,10 @@ fn measure_sockets(
         let (subject, pair) = &pairs[index];
         table.add(row, subject, workload.run(pair, &[], context)?.remove(0));
     }
-    let (baseline, target) =
-        if opens_connections { (NFTABLES, 0.9) } else { (WITHOUT_RULES, 0.98) };
+    let (baseline, target) = match workload {
+        SocketWorkload::Connections => (NFTABLES, 0.9),
+        _ => (WITHOUT_RULES, 0.98),
+    };
     table.set_target(row, workload.quantity(), baseline, target);
     Ok(())
 }

@@ -186,11 +186,11 @@ fn each_connection_is_logged_or_counted_as_missed() {
 }
 
 #[test]
-fn rows_are_bounded_and_reused_after_their_flows_expire() {
+fn one_pair_of_endpoints_gets_half_of_the_rows_until_its_flows_expire() {
     let bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let mut offloaded = Offloaded::with_tables(bench, 1 << 15, [false, true]);
     for _ in 0..2 {
-        for server_port in 1..=5_000 {
+        for server_port in 1..=2_500 {
             for client_port in [40_000, 40_001] {
                 let ends = [v4_sock(0, client_port), v4_sock(1, server_port)];
                 offloaded.bench.send(0, &segment([mac(0), mac(1)], ends, Some(SYN), 0));
@@ -200,7 +200,8 @@ fn rows_are_bounded_and_reused_after_their_flows_expire() {
             }
         }
         let rows = BTreeSet::from_iter(offloaded.flow_entries().filter_map(|e| e.first_acl_row()));
-        assert_eq!(rows.len(), usize::from(AclTable::ROWS / 2 - 1));
+        // A flow has two rows.
+        assert_eq!(rows.len(), usize::from(AclTable::ROWS / 4 - 1));
         assert_eq!(offloaded.flow_entries().filter(Entry::is_service_flow).count(), rows.len());
         for _ in 0..4 {
             offloaded.sweep_after(Duration::from_secs(61));
