@@ -143,8 +143,8 @@ fn every_workload_is_compared_with_dockers_own_drivers() {
 fn every_workload_is_compared_with_and_without_rules() {
     let _lock = TestLock::acquire();
     let report = perf_report(&["compare", "firewall", "--quick", "--json"]);
-    // Seven workloads with three subjects, and two of HTTP with two.
-    assert_eq!(report.figures.len(), 7 * 3 + 2 * 2, "{report}");
+    // Eight workloads with three subjects, and two of HTTP with two.
+    assert_eq!(report.figures.len(), 8 * 3 + 2 * 2, "{report}");
     assert!(report.figures.iter().all(|figure| figure.values[0] > 0.0), "{report}");
 }
 

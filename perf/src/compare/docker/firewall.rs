@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::WARM_UP;
 use super::project::{Driver, Hosts, Project, Route};
 use crate::compare::table::{Reading, Table};
-use crate::compare::tcp::{IPV4_WORKLOADS, SocketWorkload};
+use crate::compare::tcp::{EIGHT_STREAMS, IPV4_WORKLOADS, SocketWorkload};
 use crate::compare::{Comparison, apps};
 use crate::document::{Better, HEDDLE};
 use crate::lab::traffic::Pair;
@@ -17,6 +17,8 @@ use crate::lab::{Error, Result};
 const WITHOUT_RULES: &str = "heddle, without rules";
 const NFTABLES: &str = "Docker's bridge, nftables";
 const DNS_ROW: &str = "DNS, a new name and address each time";
+/// With `--pairs`, these streams end before they get flows of their own.
+const SERVICE_FLOW_ROW: &str = "TCP v4, 8 streams that the kernel has opened";
 const PUBLISHED_ROW: &str = "TCP connections to a published port";
 const EGRESS_ROW: &str = "TCP connections to another host";
 const LOOKUPS_PER_SAMPLE: u16 = 50;
@@ -46,7 +48,10 @@ struct Subject<'h> {
 pub(in crate::compare) fn row_names() -> impl Iterator<Item = String> {
     let sockets = IPV4_WORKLOADS.into_iter().map(SocketWorkload::name);
     let http = http_workloads().map(|workload| workload.name);
-    sockets.chain(http).chain([PUBLISHED_ROW, EGRESS_ROW, DNS_ROW]).map(str::to_owned)
+    sockets
+        .chain(http)
+        .chain([SERVICE_FLOW_ROW, PUBLISHED_ROW, EGRESS_ROW, DNS_ROW])
+        .map(str::to_owned)
 }
 
 fn http_workloads() -> impl Iterator<Item = &'static apps::Workload> {
@@ -77,6 +82,7 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
     for workload in IPV4_WORKLOADS {
         measure_sockets(context, table, workload.name(), workload, &pairs)?;
     }
+    measure_sockets(context, table, SERVICE_FLOW_ROW, EIGHT_STREAMS, &pairs)?;
     let sides = apps::Sides {
         services: [&subjects[0], &subjects[2]].map(|each| (each.name, each.project.service())),
         heddle_pids: confined.heddle_pids()?,
@@ -121,8 +127,8 @@ fn measure_sockets(
         return Ok(());
     }
     context.show_progress(row);
-    // Streams then use service flows too, which update conntrack for each packet.
-    if !context.options.quick {
+    let needs_service_flows = workload == SocketWorkload::Connections || row == SERVICE_FLOW_ROW;
+    if needs_service_flows && !context.options.quick {
         for (_, pair) in pairs {
             replicated_connections(pair, &[], WARM_UP, context.cancel)?;
         }
