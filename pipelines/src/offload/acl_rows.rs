@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use dataplane::flows::{AclTable, DeviceId, ServiceTable, Table};
+use dataplane::flows::{AclTable, Decision, DeviceId, ServiceTable, Table};
 use dataplane::time::Nanos;
 
+use super::lasting::{LastingConnections, Opened};
 use crate::acl::FixedVerdict;
 use crate::context::state::WorkerState;
+use crate::tables::conntrack::Meter;
 
 /// The verdicts at a flow's sender and at its receiver; `None` for an end without an ACL.
 pub(super) type Verdicts = [Option<FixedVerdict>; 2];
@@ -15,10 +17,14 @@ pub(super) type Verdicts = [Option<FixedVerdict>; 2];
 /// A flow's ingress and egress devices.
 type Path = [DeviceId; 2];
 
+const fn path_of(flow: &Decision) -> Path {
+    [flow.matched.device, flow.result.device]
+}
+
 /// The rows that are in use. A flow has two, from an even number on.
 pub(super) struct AclRows {
     /// By the number of the first row.
-    flows: BTreeMap<u16, (Path, Verdicts)>,
+    flows: BTreeMap<u16, (Decision, Verdicts)>,
     flow_counts: BTreeMap<Path, usize>,
     free_rows: Vec<u16>,
 }
@@ -38,10 +44,11 @@ impl AclRows {
     pub(super) fn insert(
         &mut self,
         acls: &AclTable,
-        path: Path,
+        flow: &Decision,
         verdicts: &Verdicts,
         insert_flow: impl FnOnce(u16) -> bool,
     ) -> bool {
+        let path = path_of(flow);
         let count = self.flow_counts.get(&path).copied().unwrap_or(0);
         let has_room = count < self.free_rows.len() / 2;
         let Some(&first_row) = self.free_rows.last().filter(|_| has_room) else { return false };
@@ -52,20 +59,32 @@ impl AclRows {
         let is_inserted = insert_flow(first_row);
         if is_inserted {
             self.free_rows.pop();
-            self.flows.insert(first_row, (path, verdicts.clone()));
+            self.flows.insert(first_row, (*flow, verdicts.clone()));
             self.flow_counts.insert(path, count + 1);
         }
         is_inserted
     }
 
-    /// Counts and logs the connections that the kernel has opened since the last call.
-    pub(super) fn report(&self, services: &ServiceTable, state: &WorkerState) {
+    /// Counts and logs the connections that the kernel has opened since the last call, and adds
+    /// those that are still open to `lasting`.
+    pub(super) fn report(
+        &self,
+        services: &ServiceTable,
+        state: &WorkerState,
+        lasting: &mut LastingConnections,
+    ) {
         let Some(acls) = services.acls() else { return };
         for event in acls.take_events() {
-            if let Some((_, verdicts)) = self.flows.get(&(event.row & !1))
-                && let Some(verdict) = &verdicts[usize::from(event.row & 1)]
-            {
-                verdict.log(&event, services.time_at(Nanos(event.clock_ns)));
+            let Some((flow, verdicts)) = self.flows.get(&(event.row & !1)) else { continue };
+            let end = usize::from(event.row & 1);
+            let Some(verdict) = &verdicts[end] else { continue };
+            let time = services.time_at(Nanos(event.clock_ns));
+            verdict.log(&event, time);
+            let meter = Meter::of_slot(event.slot);
+            let is_first_event = !verdicts[..end].iter().flatten().any(FixedVerdict::is_logged);
+            if is_first_event && state.flows.is_metered_open(meter, state.tick) {
+                let ports = [event.client_port, flow.matched.sockets()[1].port()];
+                lasting.add(Opened { request: flow.matched.with_ports(ports), meter, time });
             }
         }
         for (first_row, (_, verdicts)) in &self.flows {
@@ -83,8 +102,9 @@ impl AclRows {
     /// [reported](Self::report).
     pub(super) fn free_unused(&mut self, table: &Table) {
         let used: HashSet<_> = table.entries().filter_map(|entry| entry.first_acl_row()).collect();
-        for (row, (path, _)) in self.flows.extract_if(.., |row, _| !used.contains(row)) {
+        for (row, (flow, _)) in self.flows.extract_if(.., |row, _| !used.contains(row)) {
             self.free_rows.push(row);
+            let path = path_of(&flow);
             if let Some(count @ 2..) = self.flow_counts.remove(&path) {
                 self.flow_counts.insert(path, count - 1);
             }

@@ -28,6 +28,7 @@ mod acl_rows;
 mod devices;
 mod index;
 mod install;
+mod lasting;
 mod migrate;
 mod neighbors;
 mod observed;

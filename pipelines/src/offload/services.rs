@@ -9,9 +9,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
 use dataplane::flows::{Backends, Decision, Fields, ServiceFlow, ServiceTable, Table};
+use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 
 use super::acl_rows::{AclRows, Verdicts};
+use super::lasting::LastingConnections;
 use super::sample::{Context, Sample};
 use crate::context::state::WorkerState;
 use crate::packet::address::Socket;
@@ -28,6 +30,7 @@ pub(super) struct ServiceFlows {
     /// because the tc programs lacked the NAT table, and the ACL table.
     pub(super) missed_connections: [u64; 2],
     acl_rows: AclRows,
+    lasting: LastingConnections,
     /// Whether a flow with ACL rows has left the table since the last sweep.
     pub(super) has_unused_rows: bool,
     /// For each service flow that new connections since the last sweep would need: one of those
@@ -49,9 +52,9 @@ impl ServiceFlows {
         *self = Self { service_table: Some(table), missed_connections, ..Self::default() };
     }
 
-    pub(super) fn report_connections(&self, state: &WorkerState) {
+    pub(super) fn report_connections(&mut self, state: &WorkerState) {
         if let Some(services) = &self.service_table {
-            self.acl_rows.report(services, state);
+            self.acl_rows.report(services, state, &mut self.lasting);
         }
     }
     /// Keeps a newly offloaded flow as a sample, if it belongs to one TCP connection.
@@ -65,12 +68,16 @@ impl ServiceFlows {
         }
     }
 
-    /// Ends a sweep of the flow table.
-    pub(super) fn finish_sweep(&mut self, context: Context<'_>) {
+    /// Ends a sweep of the flow table. `clock` is the time of `CLOCK_MONOTONIC`.
+    pub(super) fn finish_sweep(&mut self, mut context: Context<'_>, clock: Nanos) {
         self.report_connections(context.state);
+        if let Some(services) = &self.service_table {
+            services.set_time(context.state.now, clock);
+        }
         if std::mem::take(&mut self.has_unused_rows) {
             self.acl_rows.free_unused(context.table);
         }
+        self.lasting.install(&mut context);
         self.install(context);
     }
 
@@ -158,8 +165,7 @@ impl ServiceFlows {
             [None, None] => table.insert_service_flow(decision, kind, flags),
             _ => {
                 let acls = self.service_table.as_ref()?.acls()?;
-                let path = [decision.matched.device, decision.result.device];
-                self.acl_rows.insert(acls, path, verdicts, |row| {
+                self.acl_rows.insert(acls, decision, verdicts, |row| {
                     table.insert_service_flow_with_acls(decision, kind, flags, row)
                 })
             }

@@ -139,7 +139,7 @@ impl Sweeper {
 
     /// Adds the connections that the kernel has opened to the hit counters of ACLs and to the
     /// connection log. Every sweep does that too.
-    pub fn report_connections(&self) {
+    pub fn report_connections(&mut self) {
         self.services.report_connections(&self.state);
     }
 
@@ -215,10 +215,7 @@ impl Sweeper {
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
-        if let Some(shared) = services.service_table() {
-            shared.set_time(now, clock);
-        }
-        services.finish_sweep(Context { table: &table, devices, tables, prober, state });
+        services.finish_sweep(Context { table: &table, devices, tables, prober, state }, clock);
     }
 
     /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the

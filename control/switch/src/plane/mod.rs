@@ -298,6 +298,13 @@ impl Plane {
         }
     }
 
+    /// Counts and logs the connections that the kernel has opened through ACLs.
+    pub(crate) fn report_connections(&self) {
+        if let Some(offload) = &self.offload {
+            offload.sweeper.borrow_mut().report_connections();
+        }
+    }
+
     /// The component that ages and revalidates offloaded flows, if any port can have such flows.
     pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
         self.offload.as_ref().map(|offload| offload.sweeper.borrow())

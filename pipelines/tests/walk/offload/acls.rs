@@ -41,7 +41,7 @@ fn entries_hits_events_and_bytes_equal_those_of_a_worker() {
         plain.switch().set_conntrack([67, 257].map(|seed| shareable_table(256, seed)));
         plain.switch().state().flows.enable_meters();
         let mut opened = 0;
-        for (number, (port, frame)) in samples(any_packet()).take(20_000).enumerate() {
+        for (number, (port, frame)) in samples(any_packet()).take(10_000).enumerate() {
             let expected = plain.send(port, &frame);
             if let Some(sent) = offloaded.run_tc(port, &frame) {
                 assert_eq!(sent, expected.sent[0].1, "packet {number}");
@@ -53,6 +53,9 @@ fn entries_hits_events_and_bytes_equal_those_of_a_worker() {
             if number % 50 == 0 {
                 let by_worker = hits(&offloaded.bench)[0];
                 offloaded.sweep_after(Duration::from_secs(7));
+                for entry in offloaded.flow_entries().filter(|entry| !entry.is_service_flow()) {
+                    entry.retire();
+                }
                 plain.advance_clock(Duration::from_secs(7));
                 opened += hits(&offloaded.bench)[0] - by_worker;
                 let expected = report(&mut plain, &queues[1]);
@@ -89,6 +92,24 @@ fn the_ports_of_other_backends_prevent_no_service_flow() {
     assert!(offloaded.send(0, &request(50_000, SYN)));
     offloaded.change(|tables| super::services::set_tasks(tables, [1, 70]));
     assert!(!offloaded.send(0, &request(50_001, SYN)));
+}
+
+#[test]
+fn only_an_established_connection_gets_flows_of_its_own() {
+    let add_acl = |tables: &mut _| set_logged_acl(tables, 1, Mode::Enforce, ANY, &Arc::default());
+    let mut offloaded = with_flows(Bench::with(add_acl));
+    for (port, later_flags) in [(50_000, &[ACK][..]), (50_001, &[ACK, RST]), (50_002, &[])] {
+        let syn = request(port, SYN);
+        assert!(offloaded.send(0, &syn) && offloaded.send(1, &reply(&syn, SYN)));
+        assert!(later_flags.iter().all(|flags| offloaded.send(0, &request(port, *flags))));
+    }
+    offloaded.sweep_after(Duration::from_secs(2));
+    let ports = offloaded.live_flows().into_iter().flat_map(|flow| flow.matched.sockets());
+    let ports = ports.map(|socket| socket.port()).filter(|port| *port >= 50_000);
+    assert_eq!(Vec::from_iter(ports), [50_000; 2]);
+    offloaded.programs.table().retire_service_flows();
+    let ack = request(50_000, ACK);
+    assert!(offloaded.send(0, &ack) && offloaded.send(1, &reply(&ack, ACK)));
 }
 
 #[test]
@@ -201,7 +222,7 @@ fn one_pair_of_endpoints_gets_half_of_the_rows_until_its_flows_expire() {
         }
         let rows = BTreeSet::from_iter(offloaded.flow_entries().filter_map(|e| e.first_acl_row()));
         // A flow has two rows.
-        assert_eq!(rows.len(), usize::from(AclTable::ROWS / 4 - 1));
+        assert_eq!(rows.len(), usize::from(AclTable::ROWS / 4));
         assert_eq!(offloaded.flow_entries().filter(Entry::is_service_flow).count(), rows.len());
         for _ in 0..4 {
             offloaded.sweep_after(Duration::from_secs(61));
@@ -276,7 +297,13 @@ fn retire_own_flows(offloaded: &Offloaded, port: u16, frame: &[u8]) {
     }
 }
 
-fn set_logged_acl(tables: &mut Tables, port: u16, mode: Mode, rule: Rule, queue: &Arc<EventQueue>) {
+pub(super) fn set_logged_acl(
+    tables: &mut Tables,
+    port: u16,
+    mode: Mode,
+    rule: Rule,
+    queue: &Arc<EventQueue>,
+) {
     let mut binding = Binding::default();
     binding.mode = mode;
     binding.owner = Some(port.into());

@@ -4,9 +4,11 @@
 
 use dataplane::flows::DeviceId;
 use etherparse::LinkSlice;
+use pipelines::tables::policy::Mode;
 use proptest::prelude::*;
 
 use super::SWEEP_INTERVAL;
+use super::acls::set_logged_acl;
 use super::differential::{Change, any_change, any_weight_change};
 use super::harness::Offloaded;
 use crate::cache::{cache_hits, conntrack_state};
@@ -73,7 +75,7 @@ fn service_flows_change_nothing_between_endpoints_with_acls() {
     let add_acls = |tables: &mut Tables| {
         set_backends(tables, &[(1, 1)]);
         set_acl(tables, 0, &[OUTBOUND_ONLY]);
-        set_acl(tables, 1, &[ANY]);
+        set_logged_acl(tables, 1, Mode::Enforce, ANY, &Arc::default());
     };
     compare_service_flows(add_acls, |_| true);
 }

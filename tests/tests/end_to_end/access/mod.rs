@@ -9,5 +9,5 @@ mod map;
 mod probes;
 mod reference;
 mod reuse;
-mod service_flows;
+pub(crate) mod service_flows;
 mod swarm;

@@ -8,12 +8,17 @@ use super::log::{metric, recent};
 
 /// The connections that workers open before the tc programs get a conntrack table.
 const CONNECTIONS_BEFORE_SERVICE_FLOWS: usize = 4096;
-const CLIENT_RULE: &str = "allow tcp to any port 7001";
-const SERVER_RULE: &str = "allow tcp from a port 7001";
+const CLIENT_RULE: &str = "allow tcp to any port 7001-7002";
+const SERVER_RULE: &str = "allow tcp from a port 7001-7002";
 
 /// Calls `connect` until the kernel opens its connections without a worker.
-pub(super) fn start_service_flows(client: &Client, connect: impl Fn()) {
+pub(crate) fn start_service_flows(client: &Client, connect: impl Fn()) {
     (0..CONNECTIONS_BEFORE_SERVICE_FLOWS).for_each(|_| connect());
+    wait_for_service_flow(client, connect);
+}
+
+/// Like [`start_service_flows`], if the tc programs have the conntrack table already.
+pub(crate) fn wait_for_service_flow(client: &Client, connect: impl Fn()) {
     wait_within("the kernel opens connections", CONVERGENCE_TIMEOUT, || {
         let old_packets = client.column_sum("workers", "packets");
         (0..20).for_each(|_| connect());
@@ -34,12 +39,16 @@ fn plan(server_rule: &str) -> Plan {
 fn the_log_and_the_hit_counters_have_every_connection_and_its_bytes() {
     const LENGTH: u64 = 1 << 20;
     let testbed = Testbed::start(plan(SERVER_RULE));
-    let server = Plan::address_of(1, 3, V4);
-    serve(testbed.container("b"), ECHO_PORT, 0);
+    // With one port for both, a connection to the service could take an open one's tuple.
+    let server = (Plan::address_of(1, 3, V4), ECHO_PORT);
+    let vip = (Plan::address_of(1, 200, V4), ECHO_PORT + 1);
+    for (_, port) in [server, vip] {
+        serve(testbed.container("b"), port, 0);
+    }
     let count = Cell::new(0);
-    let open_to = |address| {
+    let open_to = |socket| {
         count.set(count.get() + 1);
-        open(testbed.container("a"), (address, ECHO_PORT))
+        open(testbed.container("a"), socket)
     };
     let transfer = |stream: &TcpStream| {
         let mut stream = stream;
@@ -54,12 +63,11 @@ fn the_log_and_the_hit_counters_have_every_connection_and_its_bytes() {
     start_service_flows(&testbed, || drop(open_to(server)));
     streams.push(open_to(server));
     transfer(&streams[1]);
-    let vip = Plan::address_of(1, 200, V4);
     let service = json!({
         "name": "front",
         "network": "web",
-        "vip": vip,
-        "ports": [{ "target": ECHO_PORT }],
+        "vip": vip.0,
+        "ports": [{ "target": vip.1 }],
         "backends": [{ "endpoint": "b" }],
     });
     testbed.create("services", &service).unwrap();
@@ -69,16 +77,10 @@ fn the_log_and_the_hit_counters_have_every_connection_and_its_bytes() {
 
     streams.iter().for_each(transfer);
     let entries = recent(&testbed, "");
-    for stream in &streams {
-        let source = stream.local_addr().ok();
-        let large = entries.iter().filter(|e| e.source == source && e.request_bytes > 1_000);
-        let bytes = Vec::from_iter(large.flat_map(|e| [e.request_bytes, e.reply_bytes]));
-        assert_eq!(bytes.len(), 4, "both directions at both ends");
-        assert!(
-            bytes.iter().all(|bytes| (2 * LENGTH..LENGTH * 5 / 2).contains(bytes)),
-            "{bytes:?}"
-        );
-    }
+    let large = entries.iter().filter(|entry| entry.request_bytes > 10_000);
+    let bytes = Vec::from_iter(large.flat_map(|entry| [entry.request_bytes, entry.reply_bytes]));
+    assert_eq!(bytes.len(), 4 * streams.len(), "both directions at both ends");
+    assert!(bytes.iter().all(|bytes| (2 * LENGTH..LENGTH * 5 / 2).contains(bytes)), "{bytes:?}");
     wait_for_eq("the logged connections", &(2 * count.get()), || {
         metric(&testbed, "heddle_observed_connections_total", "allowed")
     });

@@ -6,6 +6,7 @@ use tests::daemon_down::{expire_lease, flush_neighbors};
 use tests::raw::{ip_builder, partial_offload};
 
 use super::*;
+use crate::access::service_flows::{start_service_flows, wait_for_service_flow};
 
 /// Plans containers `a` and `b` on veths, and a service whose backend is `b`.
 fn plan(b_settings: &str) -> Plan {
@@ -60,6 +61,38 @@ fn flows_on_every_local_path_are_offloaded_and_appear_in_port_counters() {
     }
     let _streams = offloaded_streams(&setup);
     assert!(setup.testbed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
+}
+
+#[test]
+fn the_kernel_opens_connections_to_and_from_other_hosts_while_an_acl_allows_them() {
+    let plan = |acl| {
+        let plan = Plan::new().network("web", "").port("b", &format!("acl = [{acl:?}]"));
+        plan.with_all_ports_as(Kind::VethPacket)
+    };
+    let mut setup = start(plan("allow tcp port 7001"));
+    // As Docker and the CNI plugin `portmap` publish a port.
+    let [b_v4, b_v6] = address(1, 2);
+    setup.testbed.host().nft(&format!(
+        "table inet published {{ chain prerouting {{
+            type nat hook prerouting priority dstnat
+            tcp dport {PUBLISHED_PORT} dnat ip to {b_v4}:{ECHO_PORT}
+            tcp dport {PUBLISHED_PORT} dnat ip6 to [{b_v6}]:{ECHO_PORT}
+        }}; }}"
+    ));
+    let paths = [
+        OUTSIDE.map(|to| ("b", to.to_string(), ECHO_PORT)),
+        HOST.map(|to| ("outside", to.to_string(), PUBLISHED_PORT)),
+    ];
+    start_service_flows(&setup.testbed, || drop(connect(&setup, &paths[0][0])));
+    for path @ (client, address, port) in paths.as_flattened() {
+        wait_for_service_flow(&setup.testbed, || drop(connect(&setup, path)));
+        echo::bulk_echo(setup.netns(client), (address, *port));
+    }
+    setup.testbed.reload(plan("allow tcp port 80"));
+    for (client, address, port) in paths.as_flattened() {
+        let timeout = Duration::from_millis(200);
+        setup.netns(client).connect_tcp((ip(address), *port), timeout).unwrap_err();
+    }
 }
 
 #[test]

@@ -158,9 +158,7 @@ impl ConnectionLog {
         next: Option<&Model>,
     ) {
         let Some(queue) = self.queue.as_ref().filter(|_| !self.sources.is_empty()) else { return };
-        if let Some(sweeper) = plane.offloaded() {
-            sweeper.report_connections();
-        }
+        plane.report_connections();
         let events = queue.take();
         let wall_time = since_epoch();
         self.is_busy = !events.is_empty();
