@@ -231,8 +231,11 @@ impl Installer {
         let Segment { fields, tcp_flags, .. } = miss.segment;
         let hash = self.record_unsent_packet(&fields);
         let Verdict::Forward(egress) = verdict else { return };
-        let Some(sent) = self.devices.parse_egress(tables, egress, packet.data()) else { return };
-        self.revoke_replies(miss, sent.fields);
+        // `None` for a padded frame from a parent, whose flow can be offloaded nevertheless.
+        let sent = self.devices.parse_egress(tables, egress, packet.data());
+        if let Some(sent) = sent {
+            self.revoke_replies(miss, sent.fields);
+        }
         let needs_flow = tcp_flags & (FIN | RST) == 0
             && self.devices.can_offload(tables, (packet.in_port, &fields), (egress, packet.data()))
             && self.table.find(&fields, hash).is_none();
@@ -241,7 +244,9 @@ impl Installer {
         }
         if tcp_flags & (SYN | ACK) != SYN || !acl::applies_to(tables, egress.port) {
             self.install(state, tables, miss);
-        } else if self.undelivered_syns.len() < BATCH {
+        } else if let Some(sent) = sent
+            && self.undelivered_syns.len() < BATCH
+        {
             self.undelivered_syns.push((sent.fields, *miss));
         }
     }

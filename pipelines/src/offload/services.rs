@@ -57,6 +57,7 @@ impl ServiceFlows {
             self.acl_rows.report(services, state, &mut self.lasting);
         }
     }
+
     /// Keeps a newly offloaded flow as a sample, if it belongs to one TCP connection.
     pub(super) fn add_sample(&mut self, decision: Decision) {
         let Decision { matched, .. } = decision;
