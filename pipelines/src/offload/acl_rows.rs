@@ -38,7 +38,8 @@ impl Default for AclRows {
 }
 
 impl AclRows {
-    /// Fills two rows, and calls `insert_flow` with the first one's number. Returns whether that /// has succeeded. A path gets at most half as many rows as are free, so that the clients of one
+    /// Fills two rows, and calls `insert_flow` with the first one's number. Returns whether that
+    /// has succeeded. A path gets at most half as many rows as are free, so that the clients of one
     /// published port leave room for others.
     pub(super) fn insert(
         &mut self,

@@ -1,5 +1,5 @@
 //! Gives flows of their own to the connections that the kernel has opened through an ACL, if they
-//! last. Such flows need no conntrack lookup per packet, which costs a bulk transfer 2 to 4 %. They
+//! last. Such flows need no conntrack lookup per packet, which costs a bulk transfer about 3 %. They
 //! also stay while the connection is idle, and during a start.
 
 use std::collections::VecDeque;
