@@ -51,15 +51,13 @@ pub(super) fn cancel_on_signals() -> Result<Cancel, Failure> {
     let signal_error = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(signal_error)?;
+    // Install the handlers here: the caller can create resources before the thread first runs.
+    let mut signals = runtime.block_on(async { Signals::listen() })?;
     let cancel = Cancel::new();
     let cancel_flag = cancel.clone();
     let listen = move || {
-        runtime.block_on(async {
-            if let Ok(mut signals) = Signals::listen() {
-                signals.next().await;
-                cancel_flag.cancel();
-            }
-        });
+        runtime.block_on(signals.next());
+        cancel_flag.cancel();
     };
     std::thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(signal_error)?;
     Ok(cancel)

@@ -44,6 +44,21 @@ fn an_interrupted_lab_removes_its_namespaces_and_processes() {
 }
 
 #[test]
+fn a_lab_that_is_interrupted_after_its_first_file_removes_it() {
+    let _lock = TestLock::acquire();
+    for signal in [Signal::INT, Signal::TERM].repeat(50) {
+        let mut lab = Lab::start("bridge");
+        // A pause between the checks would miss the lab's first millisecond.
+        while leftovers(&lab.prefix).is_empty() {
+            assert_eq!(lab.child.try_wait().unwrap(), None);
+        }
+        send_signal(lab.child.id(), signal);
+        assert_eq!(lab.child.wait().unwrap().code(), Some(1));
+        assert_nothing_is_left(&lab.prefix);
+    }
+}
+
+#[test]
 fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     let _lock = TestLock::acquire();
     let mut killed_lab = Lab::start("ports");

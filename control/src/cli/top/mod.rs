@@ -45,9 +45,11 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     // error.
     client.fetch(&arguments.view.path())?;
 
+    // Without its handler, a signal would leave the terminal in raw mode.
+    let signals = client.block_on(async { Signals::listen() })?;
     // `try_init` also installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(terminal_error)?;
-    let result = client.block_on(run_ui(client.heddle(), arguments, &mut terminal));
+    let result = client.block_on(run_ui(client.heddle(), arguments, &mut terminal, signals));
     ratatui::try_restore().map_err(terminal_error)?;
     result
 }
@@ -60,10 +62,10 @@ async fn run_ui(
     client: &AsyncClient,
     arguments: &Top,
     terminal: &mut DefaultTerminal,
+    mut signals: Signals,
 ) -> Result<(), Failure> {
     let mut state = State::new(arguments.view);
     let mut keys = spawn_key_reader();
-    let mut signals = Signals::listen()?;
     let (view_sender, current_view) = watch::channel(arguments.view);
     let (sample_sender, mut samples) = channel(1);
     let (_, mut packets) = channel(1);
