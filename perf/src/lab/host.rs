@@ -26,6 +26,7 @@ use super::{Error, Result};
 use crate::cancel::Cancel;
 
 const LAB_PREFIX: &str = "hdl";
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The owner of a lab's resources. Dropping it removes its namespaces and files, and kills the
 /// processes that it recorded.
@@ -114,7 +115,10 @@ impl Lab {
     /// Records a process, so that it is killed with the lab, or after a crash by the next lab.
     pub fn record(&self, process: Identity) -> Result<()> {
         let path = self.directory.join(format!("{}.pid", process.pid));
-        super::write_file(&path, &process.start.to_string())
+        // The rename ensures that a pid file is complete, even if the lab is killed here.
+        let partial = path.with_extension("partial");
+        super::write_file(&partial, &process.start.to_string())?;
+        fs::rename(&partial, &path).map_err(|error| Error::file_io("write", &path, error))
     }
 }
 
@@ -272,8 +276,13 @@ fn remove_lab(prefix: &str, directory: &Path) {
     let processes =
         file_names(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
     // Comparing the start time avoids killing another process that has reused the pid.
-    for process in processes.filter(|process| process.is_alive()) {
+    let processes = Vec::from_iter(processes.filter(|process| process.is_alive()));
+    for process in &processes {
         process::send_signal(process.pid, Signal::KILL);
+    }
+    // A killed process finishes its current system call, which may create a file or a namespace.
+    for process in &processes {
+        let _ = process::wait_for_exit(process.pid, KILL_TIMEOUT);
     }
     let name_prefix = format!("{prefix}-");
     let lab_names_in =

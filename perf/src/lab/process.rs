@@ -1,12 +1,15 @@
 //! Process identity, CPU time and memory use from `/proc`, and a helper that runs a command.
 
-use std::env;
 use std::process::{Child, Command};
+use std::time::Duration;
+use std::{env, io};
 
 use dataplane::procfs;
 pub use dataplane::procfs::{cpu_time, own_memory};
 use netdev::netns::Netns;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::{Error, Result};
 #[doc(hidden)]
@@ -41,6 +44,19 @@ impl Identity {
 /// Sends a signal. That fails only if the process has exited, which is no error.
 pub(crate) fn send_signal(pid: u32, signal: Signal) {
     let _ = pid.try_into().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, signal));
+}
+
+/// Waits for a process to exit, without reaping it. Returns false on timeout.
+pub(crate) fn wait_for_exit(pid: u32, timeout: Duration) -> io::Result<bool> {
+    let pid = pid.try_into().ok().and_then(Pid::from_raw);
+    let fd = match pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty()) {
+        // Its parent has reaped it.
+        Err(Errno::SRCH) => return Ok(true),
+        opened => opened?,
+    };
+    let timeout = Timespec::try_from(timeout).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let ready = retry_on_intr(|| poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)))?;
+    Ok(ready > 0)
 }
 
 pub(crate) fn set_paused(pid: u32, is_paused: bool) {

@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
+use rustix::process::Signal;
 
 use super::host::{Container, Lab};
 use super::process::{self, Identity};
@@ -175,18 +173,8 @@ impl Switch {
         process::send_signal(self.pid(), signal);
     }
 
-    /// Waits for the exit without reaping the process. Returns false on timeout.
-    fn wait_for_exit(&self, time: Duration) -> io::Result<bool> {
-        let pid = self.pid().try_into().ok().and_then(Pid::from_raw);
-        let fd = match pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty()) {
-            // An upgraded process is not a child of this one, so another process may have reaped
-            // it.
-            Err(Errno::SRCH) => return Ok(true),
-            opened => opened?,
-        };
-        let timeout = Timespec::try_from(time).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let ready = poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout))?;
-        Ok(ready > 0)
+    fn wait_for_exit(&self, timeout: Duration) -> io::Result<bool> {
+        process::wait_for_exit(self.pid(), timeout)
     }
 
     fn exit_error(&self, status: ExitStatus) -> Error {
