@@ -6,7 +6,7 @@
 //! | change of a slot's tag | by |
 //! |---|---|
 //! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker |
-//! | live to retired | a worker or the control thread |
+//! | live to retired | a worker, the control thread or the DNS thread |
 //! | retired to free, once no program can still be reading the slot | the control thread |
 //!
 //! A packet must not overtake earlier ones that wait for a worker. So the programs count misses in
@@ -313,6 +313,13 @@ impl Table {
     /// Whether there is a live service flow of this kind for these fields.
     pub fn has_service_flow(&self, fields: &Fields, kind: ServiceFlow) -> bool {
         self.find_exact(fields, self.service_hash(fields, kind)).is_some()
+    }
+
+    /// Revokes the service flow of this kind for these fields, if there is one.
+    pub fn retire_service_flow(&self, fields: &Fields, kind: ServiceFlow) {
+        if let Some(entry) = self.find_exact(fields, self.service_hash(fields, kind)) {
+            entry.retire();
+        }
     }
 
     /// Revokes all service flows. If a tc program adds a conntrack entry concurrently, the entry is

@@ -13,7 +13,9 @@ use crate::tables::Tables;
 use crate::tables::connection_log::{Event, Judgement, LogWriter};
 use crate::tables::conntrack::Meter;
 use crate::tables::host::is_alias;
-use crate::tables::policy::{Binding, Direction, DomainTag, Flow, Mode, Policy, Rules};
+use crate::tables::policy::{
+    Binding, Direction, DomainTag, Flow, Mode, Policy, ResolvedAddresses, Rules,
+};
 
 /// The ACLs that apply to an endpoint, in the order of evaluation.
 #[derive(Clone, Copy)]
@@ -149,6 +151,10 @@ impl<'t> Acls<'t> {
             let first = rules.and_then(|rules| rules.first_domain_rule(flow));
             first.is_some_and(|index| deciding.is_none_or(|last| (is_of_network, index) <= last))
         })
+    }
+
+    pub(super) fn resolved(self) -> Option<&'t ResolvedAddresses> {
+        self.binding()?.resolved.as_deref()
     }
 
     pub(super) fn log_writer(self) -> Option<&'t Arc<LogWriter>> {

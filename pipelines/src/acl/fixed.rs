@@ -1,6 +1,6 @@
 //! Verdicts that hold for all TCP connections of one client to one server's port, until the tables
-//! change. No rule reads the client's port, so service flows can apply such a verdict in the
-//! kernel.
+//! or the client's resolved addresses change. No rule reads the client's port, so service flows can
+//! apply such a verdict in the kernel.
 
 use std::sync::Arc;
 
@@ -17,13 +17,15 @@ use crate::packet::rewrite::Ends;
 use crate::tables::Tables;
 use crate::tables::connection_log::{Event, Judgement, LogWriter};
 use crate::tables::conntrack::{Connection, Meter};
-use crate::tables::policy::{Direction, Flow, HitCounter, Mode};
+use crate::tables::policy::{Dependency, Direction, Flow, HitCounter, Mode};
 
 /// What one endpoint's ACLs do with each new connection of a service flow.
 #[derive(Clone)]
 pub(crate) struct FixedVerdict {
     /// The conntrack entry, with zero as the client's port.
     pub(crate) entry: Connection,
+    /// Set if DNS can change the verdict.
+    pub(crate) dependency: Option<Dependency>,
     direction: Direction,
     judgement: Judgement,
     hits: Option<HitCounter>,
@@ -44,19 +46,21 @@ impl FixedVerdict {
         let segment = row.role.segment();
         let acls = Acls::for_endpoint(tables, row.policy.as_deref()?, segment)?;
         let flow = Flow::new(direction, TCP, &ends);
+        let resolved = acls.resolved().filter(|_| direction == Direction::Sent);
+        let dependency = resolved.map(|resolved| resolved.dependency(ends.destination.address));
         let judgement = acls.find_rule(&flow, 0);
-        let stamp = acls.stamp(direction, 0);
+        let stamp = acls.stamp(direction, judgement.domain);
         let sample = flow_entry(port, TCP, &ends, stamp);
         // Each port of this address stands for another client of a published port.
         let shared_address = tables.client_snat_address(segment, ends.destination.address);
         let is_fixed = (judgement.allows || acls.mode() != Mode::Enforce)
-            && !acls.depends_on_domains(&flow, judgement)
             && shared_address != Some(ends.source.address)
             && tables.has_acl_flow_quota(port)
             && state.flows.find(&sample.request(), state.tick)?.connection == sample;
         let any_client = Ends { source: Socket { port: 0, ..ends.source }, ..ends };
         is_fixed.then(|| Self {
             entry: flow_entry(port, TCP, &any_client, stamp),
+            dependency: dependency.filter(|_| acls.depends_on_domains(&flow, judgement)),
             direction,
             judgement,
             hits: acls.rule_of(judgement).map(|(rules, index)| rules.hit_counter(index)),

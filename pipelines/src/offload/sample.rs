@@ -9,6 +9,8 @@
 //!   belong to a connection in the other direction. Ephemeral ports are exempt for as long as no
 //!   such connection was opened from the server's port.
 
+use std::sync::Arc;
+
 use dataplane::flows::{Decision, Fields, ServiceTable, Table};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::wire::protocol::TCP;
@@ -29,7 +31,7 @@ use crate::tables::services::{Balance, Listener, Services};
 
 /// The parts of the sweeper that deriving service flows needs.
 pub(super) struct Context<'a> {
-    pub(super) table: &'a Table,
+    pub(super) table: &'a Arc<Table>,
     pub(super) devices: &'a Devices,
     pub(super) tables: &'a Tables,
     pub(super) prober: &'a mut Prober,

@@ -166,9 +166,7 @@ impl ServiceFlows {
             [None, None] => table.insert_service_flow(decision, kind, flags),
             _ => {
                 let acls = self.service_table.as_ref()?.acls()?;
-                self.acl_rows.insert(acls, decision, verdicts, |row| {
-                    table.insert_service_flow_with_acls(decision, kind, flags, row)
-                })
+                self.acl_rows.insert(table, acls, decision, kind, verdicts, flags).is_some()
             }
         };
         is_inserted.then(|| devices.take_slot(from))

@@ -2,6 +2,7 @@
 
 mod classifier;
 mod condition;
+mod dependents;
 mod ranges;
 mod resolved;
 mod rule;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use crate::packet::class::Codepoint;
 
 pub use condition::{AddressSet, Condition, PublishedPorts, SharedSet};
+pub(crate) use dependents::{Dependency, DependentFlow, Registration};
 pub use ranges::Ranges;
 pub use resolved::ResolvedAddresses;
 pub use rule::{Direction, Flow, Rule};

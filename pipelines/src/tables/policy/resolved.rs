@@ -3,11 +3,15 @@
 //! A slot is one word: 63 bits of a keyed hash of the pair, and a bit that workers set when a new
 //! flow uses it. One thread at a time inserts and removes. It inserts before it sends the DNS
 //! response, so the endpoint's first packet finds the pair.
+//!
+//! The kernel sets no bit for the connections of a service flow. So clearing a pair's bit revokes
+//! its [dependent flows](super::dependents), as inserting or removing the pair does.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
+use super::dependents::{Dependency, Dependents};
 use crate::packet::address::Address;
 
 /// A bounded set that workers read without a lock. It equals only itself.
@@ -16,6 +20,7 @@ use crate::packet::address::Address;
 pub struct ResolvedAddresses {
     buckets: Box<[[AtomicU64; WAYS]]>,
     hasher: RandomState,
+    dependents: Dependents,
 }
 
 impl ResolvedAddresses {
@@ -26,21 +31,28 @@ impl ResolvedAddresses {
             return true;
         }
         // Taking the ways in order fills both buckets evenly.
-        let free_slot = self.slots(key).find(|slot| slot.load(SeqCst) == 0);
-        free_slot.inspect(|slot| slot.store(key, SeqCst)).is_some()
+        let Some(slot) = self.slots(key).find(|slot| slot.load(SeqCst) == 0) else { return false };
+        slot.store(key, SeqCst);
+        self.dependents.revoke(address);
+        true
     }
 
     /// Removes a pair, if the set has it.
     pub fn remove(&self, domain: u64, address: Address) {
         if let Some(slot) = self.find(self.key(domain, address)) {
             slot.store(0, SeqCst);
+            self.dependents.revoke(address);
         }
     }
 
     /// Whether a new flow has used a pair since the last call.
     pub fn take_used(&self, domain: u64, address: Address) -> bool {
         let slot = self.find(self.key(domain, address));
-        slot.is_some_and(|slot| slot.fetch_and(!USED, SeqCst) & USED != 0)
+        let is_used = slot.is_some_and(|slot| slot.fetch_and(!USED, SeqCst) & USED != 0);
+        if is_used {
+            self.dependents.revoke(address);
+        }
+        is_used
     }
 
     /// Marks a pair as used. Returns whether the set has it.
@@ -50,6 +62,11 @@ impl ResolvedAddresses {
         // This fails if the pair is marked already, or has just been removed.
         _ = slot.compare_exchange(key, key | USED, SeqCst, SeqCst);
         true
+    }
+
+    /// Call this before deriving a service flow's verdict from the pairs with `address`.
+    pub(crate) fn dependency(&self, address: Address) -> Dependency {
+        self.dependents.dependency(address)
     }
 
     fn key(&self, domain: u64, address: Address) -> u64 {
@@ -72,6 +89,7 @@ impl Default for ResolvedAddresses {
         Self {
             buckets: (0..BUCKETS).map(|_| Default::default()).collect(),
             hasher: RandomState::new(),
+            dependents: Dependents::default(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use dataplane::flows::{AclTable, DeviceId, Entry, Hook, Segment};
 use pipelines::tables::connection_log::{Event, EventQueue, LogWriter};
-use pipelines::tables::policy::{Binding, Condition, Mode, Policy, ResolvedAddresses, Rules};
+use pipelines::tables::policy::{Binding, Mode, Policy, Rules};
 use proptest::prelude::*;
 
 use super::SWEEP_INTERVAL;
@@ -11,13 +11,12 @@ use super::sequences::reply;
 use crate::cache::conntrack_state;
 use crate::prelude::*;
 
-const DENY: Rule = Rule { allows: false, ..ANY };
-const SERVER_PORT: u16 = 9000;
-const DOMAIN: u64 = 67;
+pub(super) const DENY: Rule = Rule { allows: false, ..ANY };
+pub(super) const SERVER_PORT: u16 = 9000;
 
 /// What a user can see of a switch's ACLs.
 #[derive(Debug, PartialEq)]
-struct Report {
+pub(super) struct Report {
     entries: Vec<(Connection, Phase)>,
     hits: Vec<u64>,
     /// Each new event without its time, and the bytes of its meter.
@@ -146,36 +145,6 @@ fn new_rules_and_quotas_apply_to_the_next_packet() {
 }
 
 #[test]
-fn workers_keep_the_connections_whose_verdict_can_change_with_dns() {
-    let other_port = Rule { ports: Some(443..=443), ..DENY };
-    // The rules, the index of the one with a domain, and whether the server's address is resolved.
-    let cases = [
-        ([ANY, DENY], 0, true, false),
-        ([DENY, ANY], 0, false, false),
-        ([ANY, DENY], 1, true, true),
-        ([other_port, ANY], 0, true, true),
-    ];
-    let mut offloaded = Offloaded::with_tables(Bench::with(|_| ()), 256, [false, true]);
-    for ((rules, index, is_resolved, is_offloaded), port) in
-        cases.into_iter().zip((50_000..).step_by(10))
-    {
-        let resolved = Arc::<ResolvedAddresses>::default();
-        if is_resolved {
-            resolved.insert(DOMAIN, socket(v4_sock(1, 0)).address);
-        }
-        let mut binding = Binding::default();
-        binding.owner = Some(1);
-        binding.resolved = Some(resolved);
-        let mut conditions = vec![Vec::new(); 2];
-        conditions[index].push(Condition::Domain(DOMAIN));
-        let rules = Rules::new(rules.to_vec()).bind(conditions, binding);
-        offloaded.change(|tables| set_rules(tables, 0, rules));
-        open_two(&mut offloaded, port);
-        assert_eq!(offloaded.send(0, &request(port + 2, SYN)), is_offloaded, "port {port}");
-    }
-}
-
-#[test]
 fn without_a_daemon_connections_continue_and_none_is_opened() {
     let mut offloaded = with_flows(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     let syn = request(50_000, SYN);
@@ -270,7 +239,7 @@ fn any_packet() -> impl Strategy<Value = (u16, Vec<u8>)> {
     )
 }
 
-fn report(bench: &mut Bench, queue: &EventQueue) -> Report {
+pub(super) fn report(bench: &mut Bench, queue: &EventQueue) -> Report {
     let flows = Arc::clone(&bench.switch().state().flows);
     let describe = |mut event: Event| {
         event.time = Nanos(0);
@@ -282,13 +251,13 @@ fn report(bench: &mut Bench, queue: &EventQueue) -> Report {
     Report { entries: conntrack_state(bench).0.concat(), hits: hits(bench), events }
 }
 
-fn hits(bench: &Bench) -> Vec<u64> {
+pub(super) fn hits(bench: &Bench) -> Vec<u64> {
     let tables = bench.tables();
     let acls = (0..2).filter_map(|port| tables.port(PortId(port)).policy.as_ref()?.rules.as_ref());
     acls.flat_map(|rules| rules.iter().map(|(_, hits)| hits)).collect()
 }
 
-fn retire_own_flows(offloaded: &Offloaded, port: u16, frame: &[u8]) {
+pub(super) fn retire_own_flows(offloaded: &Offloaded, port: u16, frame: &[u8]) {
     let table = offloaded.programs.table();
     let fields = Segment::parse(DeviceId::private(u32::from(port) + 1), frame).unwrap().fields;
     if let Some(flow) = table.find_connection(&fields) {
@@ -311,19 +280,19 @@ pub(super) fn set_logged_acl(
     set_rules(tables, port, Rules::new(vec![rule]).bind(Vec::new(), binding));
 }
 
-fn set_rules(tables: &mut Tables, port: u16, rules: Rules) {
+pub(super) fn set_rules(tables: &mut Tables, port: u16, rules: Rules) {
     let policy = Policy { rules: Some(Arc::new(rules)), marking: None };
     tables.port_mut(port).policy = Some(Arc::new(policy));
 }
 
 /// A switch with service flows from endpoint 0 to [`SERVER_PORT`] of endpoint 1.
-fn with_flows(bench: Bench) -> Offloaded {
+pub(super) fn with_flows(bench: Bench) -> Offloaded {
     let mut offloaded = Offloaded::with_tables(bench, 1 << 14, [false, true]);
     open_two(&mut offloaded, 40_000);
     offloaded
 }
 
-fn open_two(offloaded: &mut Offloaded, first_port: u16) {
+pub(super) fn open_two(offloaded: &mut Offloaded, first_port: u16) {
     for port in [first_port, first_port + 1] {
         let syn = request(port, SYN);
         assert_eq!(offloaded.run_tc(0, &syn), None);
@@ -332,6 +301,6 @@ fn open_two(offloaded: &mut Offloaded, first_port: u16) {
     offloaded.sweep_after(SWEEP_INTERVAL);
 }
 
-fn request(port: u16, flags: u8) -> Vec<u8> {
+pub(super) fn request(port: u16, flags: u8) -> Vec<u8> {
     segment([mac(0), mac(1)], [v4_sock(0, port), v4_sock(1, SERVER_PORT)], Some(flags), 0)
 }

@@ -2,6 +2,7 @@
 
 mod acls;
 pub(crate) mod differential;
+mod domains;
 mod harness;
 mod idle;
 mod outage;

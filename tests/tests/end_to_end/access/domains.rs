@@ -1,8 +1,12 @@
-//! Real programs behind a domain rule, with a name server whose answers change every second.
+//! Domain rules, with real programs, and with a name server whose answers change every second.
 
 use tests::prelude::*;
 
 use super::internet::{Internet, LARGE_SITE, ROTATING_SITE};
+use super::log::parse_entries;
+use super::service_flows::{start_service_flows, wait_for_service_flow};
+use crate::cluster::{start_cluster, without_objects};
+use crate::dns::resolve_udp;
 
 /// Creates a mirror with one Debian package, and a configuration of apt that uses only that.
 const MIRROR_SCRIPT: &str = r#"
@@ -68,4 +72,54 @@ fn programs_follow_rotating_addresses_and_keep_them_across_a_restart() {
     assert!(!other.can_connect((first_address, ECHO_PORT), Duration::from_millis(300)));
     assert_eq!(in_app("curl -s secret.example.net; echo $?"), "6");
     assert_eq!(internet.queries_with("secret"), [""; 0]);
+}
+
+#[test]
+fn the_kernel_opens_connections_to_an_address_until_its_name_is_denied() {
+    const DOMAIN_RULE: &str = "allow tcp to domain:*";
+    let plan = overlay_hosts(&[0]).with_kernel_host(0).with_host("offload = \"auto\"\n");
+    let testbed = start_cluster(plan, without_objects);
+    let client = testbed.on(0);
+    let router = testbed.host_address(1);
+    Internet::start(testbed.host(1), router);
+    serve(testbed.host(1), ECHO_PORT, 0);
+    testbed.host(0).sh(&format!("ip route replace default via {router}"));
+    let network = json!({
+        "name": "net",
+        "driver": "bridge",
+        "subnets": ["10.63.0.0/24"],
+        "dns": { "upstreams": [router] },
+    });
+    client.create("networks", &network).unwrap();
+    let app = testbed.add_namespace("app");
+    let deny_rule = format!("deny tcp to domain:example.net port {ECHO_PORT}");
+    let endpoint = json!({
+        "name": "app",
+        "network": "net",
+        "kind": "veth",
+        "netns": app.netns_name(),
+        "acl": [deny_rule, DOMAIN_RULE, "allow tcp to 203.0.113.5"],
+    });
+    client.create("endpoints", &endpoint).unwrap();
+    let resolve = |name| {
+        let server = SocketAddr::new(ip("10.63.0.1"), 53);
+        ip(&resolve_udp(app.netns(), server, name).unwrap().unwrap())
+    };
+
+    let site = (resolve("example.org"), ECHO_PORT);
+    start_service_flows(&client, || drop(open(&app, site)));
+    let source = open(&app, site).local_addr().ok();
+    let entry = eventually("the last connection is logged", || {
+        let entries = parse_entries(&client.run("observe --recent --json"));
+        entries.into_iter().rfind(|entry| entry.source == source)
+    });
+    assert_eq!(entry.relation.to.name, "example.org");
+    assert_eq!(entry.relation.rule.as_deref(), Some(DOMAIN_RULE));
+
+    let site = (ip("203.0.113.5"), ECHO_PORT);
+    wait_for_service_flow(&client, || drop(open(&app, site)));
+    let mut old_connection = open(&app, site);
+    assert_eq!(resolve("example.net"), site.0);
+    assert!(!app.can_connect(site, Duration::from_millis(300)));
+    round_trip(&mut old_connection);
 }
