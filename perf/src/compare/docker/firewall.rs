@@ -1,7 +1,7 @@
 //! The cost of access rules and of `heddle observe` in a Compose project.
 
 use std::io;
-use std::net::UdpSocket;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::WARM_UP;
@@ -20,7 +20,7 @@ const DNS_ROW: &str = "DNS, a new name and address each time";
 /// With `--pairs`, these streams end before they get flows of their own.
 const SERVICE_FLOW_ROW: &str = "TCP v4, 8 streams that the kernel has opened";
 const PUBLISHED_ROW: &str = "TCP connections to a published port";
-const EGRESS_ROW: &str = "TCP connections to another host";
+const EGRESS_ROW: &str = "TCP connections to a domain on another host";
 const LOOKUPS_PER_SAMPLE: u16 = 50;
 
 const COMPOSE_RULES: &str = r#"
@@ -29,7 +29,7 @@ services:
     networks:
       default:
         driver_opts:
-          acl: allow tcp to domain:*.example.org port 443; allow tcp to server port 80; allow tcp to server port 5200; allow udp to server port 5200; allow tcp to any port 5200
+          acl: allow tcp to domain:*.example.org; allow tcp to server port 80; allow tcp to server port 5200; allow udp to server port 5200
   server:
     networks:
       default:
@@ -92,11 +92,21 @@ pub(in crate::compare) fn measure(context: &Comparison<'_>, table: &mut Table<'_
             workload.measure(context, table, workload.name, &sides, None)?;
         }
     }
-    measure_route(context, table, PUBLISHED_ROW, &subjects, |hosts| {
-        hosts.deploy(Route::Published)
+    measure_route(context, table, PUBLISHED_ROW, &subjects, |subject| {
+        subject.hosts.deploy(Route::Published)
     })?;
-    measure_route(context, table, EGRESS_ROW, &subjects, Hosts::deploy_with_outside_server)?;
+    measure_route(context, table, EGRESS_ROW, &subjects, deploy_with_domain)?;
     measure_dns(context, table, &subjects)
+}
+
+/// A project whose client has resolved a name to its server, which is on another host.
+fn deploy_with_domain(subject: &Subject<'_>) -> Result<Project> {
+    let project = subject.hosts.deploy_with_outside_server()?;
+    let IpAddr::V4(address) = project.pair().address else {
+        return Err(Error::Shown("the LAN has no IPv4 addresses".to_owned()));
+    };
+    with_resolver(subject, |client| time_lookup(client, &subject.name_server, 0, address))?;
+    Ok(project)
 }
 
 /// Measures new connections that pass the host's kernel.
@@ -105,12 +115,12 @@ fn measure_route(
     table: &mut Table<'_>,
     row: &str,
     subjects: &[Subject<'_>],
-    deploy: fn(&Hosts) -> Result<Project>,
+    deploy: fn(&Subject<'_>) -> Result<Project>,
 ) -> Result<()> {
     if !context.selection.includes(row) {
         return Ok(());
     }
-    let projects = subjects.iter().map(|subject| Ok((subject.name, deploy(subject.hosts)?)));
+    let projects = subjects.iter().map(|subject| Ok((subject.name, deploy(subject)?)));
     let projects = projects.collect::<Result<Vec<_>>>()?;
     let pairs = Vec::from_iter(projects.iter().map(|(name, project)| (*name, project.pair())));
     measure_sockets(context, table, row, SocketWorkload::Connections, &pairs)
@@ -155,13 +165,13 @@ fn measure_dns(
     }
     let mut serial = 0;
     for index in context.run_order(subjects.len()) {
-        let Subject { name: subject, project, name_server, .. } = &subjects[index];
-        let median = project.pair().client.run(|| median_lookup_time(name_server, &mut serial))?;
-        let median = median
-            .map_err(|error| Error::Shown(format!("{subject}: a DNS lookup failed: {error}")))?;
+        let subject = &subjects[index];
+        let median = with_resolver(subject, |client| {
+            median_lookup_time(client, &subject.name_server, &mut serial)
+        })?;
         table.add(
             DNS_ROW,
-            subject,
+            subject.name,
             Reading::new("median time", "µs", Better::Lower, median.as_secs_f64() * 1e6),
         );
     }
@@ -186,38 +196,63 @@ fn add_nftables_rules(hosts: &Hosts, project: &Project) -> Result<()> {
     hosts.machine().run(&script).map(drop)
 }
 
-/// Acts as a client of the current namespace's resolver, and as that resolver's upstream.
-fn median_lookup_time(name_server: &UdpSocket, serial: &mut u16) -> io::Result<Duration> {
-    let client = UdpSocket::bind("0.0.0.0:0")?;
-    for socket in [&client, name_server] {
-        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-    }
+/// Runs `work` with a socket in the client's container that is connected to its resolver.
+fn with_resolver<T: Send>(
+    subject: &Subject<'_>,
+    work: impl FnOnce(&UdpSocket) -> io::Result<T> + Send,
+) -> Result<T> {
+    let result = subject.project.pair().client.run(|| {
+        let client = UdpSocket::bind("0.0.0.0:0")?;
+        client.connect("127.0.0.11:53")?;
+        for socket in [&client, &subject.name_server] {
+            socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        }
+        work(&client)
+    })?;
+    result.map_err(|error| Error::Shown(format!("{}: a DNS lookup failed: {error}", subject.name)))
+}
+
+fn median_lookup_time(
+    client: &UdpSocket,
+    name_server: &UdpSocket,
+    serial: &mut u16,
+) -> io::Result<Duration> {
     let mut times = Vec::new();
-    let mut buffer = [0; 512];
     for _ in 0..LOOKUPS_PER_SAMPLE {
         *serial = serial.wrapping_add(1);
-        let query =
-            format!("id\x01\0\0\x01\0\0\0\0\0\0\x05{serial:05}\x07example\x03org\0\0\x01\0\x01");
-        let address = [203, 0, 113, serial.to_le_bytes()[0]];
-        let started = Instant::now();
-        client.send_to(query.as_bytes(), "127.0.0.11:53")?;
-        let (_, resolver) = name_server.recv_from(&mut buffer)?;
-        // The ID, the header of a response, the question, and an A record for its name (RFC 1035,
-        // 4.1).
-        let response = [
-            &buffer[..2],
-            b"\x81\x80\0\x01\0\x01\0\0\0\0",
-            &buffer[12..query.len()],
-            b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04",
-            &address,
-        ];
-        name_server.send_to(&response.concat(), resolver)?;
-        let length = client.recv(&mut buffer)?;
-        times.push(started.elapsed());
-        if !buffer[..length].ends_with(&address) {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
+        let address = Ipv4Addr::new(203, 0, 113, serial.to_le_bytes()[0]);
+        times.push(time_lookup(client, name_server, *serial, address)?);
     }
     times.sort_unstable();
     Ok(times[times.len() / 2])
+}
+
+/// Asks the resolver for `SERIAL.example.org`, and answers with `address` as its upstream.
+fn time_lookup(
+    client: &UdpSocket,
+    name_server: &UdpSocket,
+    serial: u16,
+    address: Ipv4Addr,
+) -> io::Result<Duration> {
+    let query =
+        format!("id\x01\0\0\x01\0\0\0\0\0\0\x05{serial:05}\x07example\x03org\0\0\x01\0\x01");
+    let mut buffer = [0; 512];
+    let started = Instant::now();
+    client.send(query.as_bytes())?;
+    let (_, resolver) = name_server.recv_from(&mut buffer)?;
+    // The ID, the header of a response, the question, and an A record for its name (RFC 1035, 4.1).
+    let response = [
+        &buffer[..2],
+        b"\x81\x80\0\x01\0\x01\0\0\0\0",
+        &buffer[12..query.len()],
+        b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04",
+        &address.octets(),
+    ];
+    name_server.send_to(&response.concat(), resolver)?;
+    let length = client.recv(&mut buffer)?;
+    let time = started.elapsed();
+    if !buffer[..length].ends_with(&address.octets()) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(time)
 }
