@@ -82,7 +82,7 @@ pub(super) enum Perf {
 #[derive(Debug, Args)]
 pub(super) struct Compare {
     /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
-    /// docker, pods, apps, changes, vpp, pipeline. Default: all.
+    /// docker, firewall, pods, apps, changes, vpp, pipeline. Default: all.
     #[arg(value_parser = parse_table_name)]
     tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
