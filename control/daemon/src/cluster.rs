@@ -29,6 +29,7 @@ pub(crate) mod moves;
 mod network_updates;
 mod networks;
 mod permissions;
+mod quarantines;
 pub(crate) mod readiness;
 mod record_cache;
 mod replaced;
@@ -62,6 +63,7 @@ use endpoints::{Topology, cluster_remotes};
 use hosts::GraceReason;
 use local_records::PublishedRecords;
 use members::peer_specs;
+use quarantines::Quarantines;
 use record_cache::RecordCache;
 use services::RemoteServices;
 use state::{ClusterState, SharedState, WarnOnce};
@@ -72,6 +74,7 @@ pub(crate) struct ClusterSync {
     pub(crate) state: ClusterState,
     /// The receiver of cluster events; `None` once the event loop has taken it.
     pub(crate) events: Option<UnboundedReceiver<ClusterEvent>>,
+    pub(crate) quarantines: Quarantines,
     topology: Topology,
     services: RemoteServices,
     allocations: AllocationRequests,
@@ -105,6 +108,7 @@ impl ClusterSync {
         Ok(Self {
             state,
             events,
+            quarantines: Quarantines::default(),
             topology,
             services: RemoteServices::default(),
             allocations: AllocationRequests::default(),

@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 
 use cluster::HostId;
 use config::container::RESERVATION_PREFIX;
+use model::Model;
 use model::access::Member;
 
+use super::state::ClusterState;
 use crate::Daemon;
 use crate::kind::vni_of;
 
@@ -18,9 +20,7 @@ impl Daemon {
         &self,
         endpoint: &config::Port,
     ) -> Option<(u32, BTreeSet<HostId>)> {
-        let model = self.local.model();
         let network = &endpoint.network;
-        let vni = vni_of(model, network)?;
         let ipam = self.local.switch.inventory.ipam();
         let mut leases =
             endpoint.addresses.iter().filter_map(|address| ipam.lease(network, address.ip));
@@ -30,16 +30,25 @@ impl Daemon {
         }) {
             return None;
         }
-        let members = model.members_of(model.networks.get(network)?.id);
-        let peers: BTreeSet<_> =
-            members.filter(Member::identifies_clients).filter_map(|member| member.peer()).collect();
-        let state = &self.cluster.state;
-        let mut hosts = BTreeSet::new();
-        for (host, member) in &state.shared.view.members {
-            if peers.contains(member.name.as_str()) && !state.hosts.is_dead(*host) {
-                hosts.insert(*host);
-            }
-        }
-        (!hosts.is_empty()).then_some((vni, hosts))
+        hosts_with_rules(self.local.model(), &self.cluster.state, network)
     }
+}
+
+/// A network's VNI, and the other live hosts that have rules about containers in it, if any.
+pub(super) fn hosts_with_rules(
+    model: &Model,
+    state: &ClusterState,
+    network: &str,
+) -> Option<(u32, BTreeSet<HostId>)> {
+    let vni = vni_of(model, network)?;
+    let members = model.members_of(model.networks.get(network)?.id);
+    let peers: BTreeSet<_> =
+        members.filter(Member::identifies_clients).filter_map(|member| member.peer()).collect();
+    let mut hosts = BTreeSet::new();
+    for (host, member) in &state.shared.view.members {
+        if peers.contains(member.name.as_str()) && !state.hosts.is_dead(*host) {
+            hosts.insert(*host);
+        }
+    }
+    (!hosts.is_empty()).then_some((vni, hosts))
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::ClusterSync;
 use super::endpoints::cluster_remotes;
 use super::ingress_ports::to_allocate;
+use super::quarantines;
 use super::state::{ClusterState, SharedState};
 use crate::error::MAX_LISTED_USERS;
 use crate::reconcile::LocalState;
@@ -192,6 +193,7 @@ impl ClusterSync {
                 && shared.cluster_network(model, name).is_some()
                 && model.networks.get(name).is_some_and(|network| !shared.must_keep(model, network))
                 && local.plugin_data().in_network(name).next().is_none()
+                && !quarantines::must_keep_network(local, &self.state, name)
         };
         let idle_networks = shared.networks().filter(|network| is_idle(&network.name));
         let idle_names: Vec<_> = idle_networks.map(|network| network.name.clone()).collect();

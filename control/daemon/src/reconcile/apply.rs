@@ -219,7 +219,7 @@ impl LocalState {
 
     /// Stores IPAM records and object edits, and deletes the stored records of devices whose
     /// removal has finished.
-    pub(super) fn write_store(
+    pub(crate) fn write_store(
         &mut self,
         records: &[ipam::Record],
         edits: Vec<Edit>,

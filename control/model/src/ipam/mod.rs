@@ -368,6 +368,23 @@ impl Ipam {
         Ok(Record { network, address, lease: Some(lease) })
     }
 
+    /// Makes a released address's quarantine last `until`. `None` if it has no quarantine, or one
+    /// that lasts as long.
+    pub(crate) fn extend_quarantine(
+        &mut self,
+        network: &str,
+        address: IpAddr,
+        until: Duration,
+    ) -> Option<Record> {
+        let old = self.lease(network, address)?;
+        if old.rests_until? >= until {
+            return None;
+        }
+        let lease = Lease { owner: old.owner.clone(), rests_until: Some(until) };
+        self.network_mut(network).ok()?.leases.insert(address, lease.clone());
+        Some(Record { network: network.to_owned(), address, lease: Some(lease) })
+    }
+
     /// Deletes the leases whose quarantine has ended. This only keeps the state small; allocation
     /// does not depend on it.
     pub fn expire(&mut self, now: Duration) -> Vec<Record> {

@@ -103,6 +103,21 @@ fn quarantined_address_can_be_claimed_only_by_its_last_owner() {
 }
 
 #[test]
+fn an_extended_quarantine_delays_allocation_and_expiry() {
+    let mut ipam = ipam_with(json!({ "subnets": ["10.0.9.0/24"], "ip_range": "10.0.9.4/32" }));
+    let address = ip("10.0.9.4");
+    ipam.claim("lan", address, "a", secs(0)).unwrap();
+    assert_eq!(ipam.extend_quarantine("lan", address, secs(70)), None);
+    ipam.release("lan", address, "a", secs(0)).unwrap();
+    assert_eq!(ipam.extend_quarantine("lan", address, secs(30)), None);
+    let record = ipam.extend_quarantine("lan", address, secs(70)).unwrap();
+    assert_eq!(records(&ipam), [record]);
+    assert_eq!(ipam.expire(secs(69)), []);
+    allocate_next(&mut ipam, Family::V4, "b", 69).unwrap_err();
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "b", 70).unwrap(), "10.0.9.4/24");
+}
+
+#[test]
 fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
     let mut ipam = ipam_with(json!({
         "subnets": ["10.0.9.0/24", "fd00::/64"],

@@ -179,6 +179,16 @@ impl Inventory {
         retired.ports.iter().try_for_each(|id| self.ids.release_port(*id))
     }
 
+    /// Makes a released address's quarantine last at least `until`. The result must be stored.
+    pub fn extend_quarantine(
+        &mut self,
+        network: &str,
+        address: IpAddr,
+        until: Duration,
+    ) -> Option<ipam::Record> {
+        self.ipam.extend_quarantine(network, address, until)
+    }
+
     /// Deletes the leases whose quarantine has ended. The result must be stored.
     pub fn expire(&mut self, now: Duration) -> Vec<ipam::Record> {
         self.ipam.expire(now)

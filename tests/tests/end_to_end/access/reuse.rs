@@ -1,5 +1,6 @@
 //! An address is reused while the host with the rules does not know of its release.
 
+use model::ipam::QUARANTINE;
 use tests::prelude::*;
 
 use crate::cluster::{start_cluster, wait_for_network, without_objects};
@@ -52,6 +53,27 @@ fn an_address_is_not_reused_until_hosts_with_rules_know_of_its_release() {
     testbed.on(0).run("endpoint rm other");
     create(&testbed, 0, "api", "allow any").unwrap();
     wait_until("api reaches db again", || reaches_db(&testbed));
+}
+
+#[test]
+#[ignore = "waits for a quarantine to end; the step cluster-slow runs it"]
+fn a_quarantine_lasts_until_hosts_with_rules_know_of_the_release() {
+    let testbed = start();
+    testbed.host(1).drop_packets("input", "tcp sport 7946");
+    testbed.on(0).run("endpoint rm api");
+    thread::sleep(QUARANTINE + Duration::from_secs(5));
+    let result = create(&testbed, 0, "other", "allow any");
+    assert!(!reaches_db(&testbed));
+    assert_contains(&result.unwrap_err(), "the address was just released");
+
+    testbed.host(1).stop_dropping();
+    // Without `reuse`, this succeeds only after the quarantine.
+    let netns = testbed.container(0).netns_name();
+    let endpoint = json!({ "name": "other", "network": "net", "kind": "veth", "netns": netns, "address": CLIENT_IP });
+    wait_within("the quarantine ends", QUARANTINE, || {
+        testbed.on(0).create("endpoints", &endpoint).is_ok()
+    });
+    assert!(!reaches_db(&testbed));
 }
 
 #[test]
