@@ -57,7 +57,8 @@ impl Daemon {
     }
 
     /// Releases addresses whose quarantine has ended, and deletes the records of removed devices.
-    /// If the store fails, the addresses are quarantined again after a restart.
+    /// A quarantine is extended while a host with access rules has not learned of the release. If
+    /// the store fails, the addresses are quarantined again after a restart.
     pub fn expire(&mut self) -> Result<(), Error> {
         self.cluster.quarantines.extend(&mut self.local, &self.cluster.state)?;
         self.local.expire_leases()

@@ -26,13 +26,13 @@ const fn path_of(flow: &Decision) -> Path {
 /// The rows that are in use. A flow has two, from an even number on.
 pub(super) struct AclRows {
     /// By the number of the first row.
-    users: BTreeMap<u16, User>,
+    flows: BTreeMap<u16, AclFlow>,
     flow_counts: BTreeMap<Path, usize>,
     free_rows: Vec<u16>,
 }
 
 /// The service flow that uses two rows.
-struct User {
+struct AclFlow {
     flow: Decision,
     verdicts: Verdicts,
     _registration: Option<Registration>,
@@ -42,14 +42,14 @@ impl Default for AclRows {
     fn default() -> Self {
         // In a flow, zero stands for no row.
         let free_rows = (2..AclTable::ROWS).step_by(2).rev().collect();
-        Self { users: BTreeMap::new(), flow_counts: BTreeMap::new(), free_rows }
+        Self { flows: BTreeMap::new(), flow_counts: BTreeMap::new(), free_rows }
     }
 }
 
 impl AclRows {
     /// Fills two rows, and inserts a service flow that uses them. `None` if there is no room, or if
-    /// a verdict is outdated. A path gets at most half as many rows as are free, so that the clients
-    /// of one published port leave room for others.
+    /// a verdict is outdated. A path gets at most half as many rows as are free, so that the
+    /// clients of one published port leave room for others.
     pub(super) fn insert(
         &mut self,
         table: &Arc<Table>,
@@ -68,7 +68,7 @@ impl AclRows {
             acls.set_row(row, entry, verdict.as_ref().is_some_and(FixedVerdict::is_logged));
         }
         let insert_flow = || table.insert_service_flow_with_acls(flow, kind, flags, first_row);
-        // Only the client's verdict can have one.
+        // DNS can change only the client's verdict.
         let dependency = verdicts.iter().flatten().find_map(|verdict| verdict.dependency.as_ref());
         let registration = match dependency {
             Some(dependency) => {
@@ -80,8 +80,9 @@ impl AclRows {
             None => return None,
         };
         self.free_rows.pop();
-        let user = User { flow: *flow, verdicts: verdicts.clone(), _registration: registration };
-        self.users.insert(first_row, user);
+        let acl_flow =
+            AclFlow { flow: *flow, verdicts: verdicts.clone(), _registration: registration };
+        self.flows.insert(first_row, acl_flow);
         self.flow_counts.insert(path, count + 1);
         Some(())
     }
@@ -96,7 +97,7 @@ impl AclRows {
     ) {
         let Some(acls) = services.acls() else { return };
         for event in acls.take_events() {
-            let Some(User { flow, verdicts, .. }) = self.users.get(&(event.row & !1)) else {
+            let Some(AclFlow { flow, verdicts, .. }) = self.flows.get(&(event.row & !1)) else {
                 continue;
             };
             let end = usize::from(event.row & 1);
@@ -110,7 +111,7 @@ impl AclRows {
                 lasting.add(Opened { request: flow.matched.with_ports(ports), meter, time });
             }
         }
-        for (first_row, User { verdicts, .. }) in &self.users {
+        for (first_row, AclFlow { verdicts, .. }) in &self.flows {
             for (row, verdict) in (*first_row..).zip(verdicts) {
                 if let Some(verdict) = verdict
                     && let Some(counts) = acls.take_counts(row)
@@ -125,7 +126,7 @@ impl AclRows {
     /// [reported](Self::report).
     pub(super) fn free_unused(&mut self, table: &Table) {
         let used: HashSet<_> = table.entries().filter_map(|entry| entry.first_acl_row()).collect();
-        for (row, User { flow, .. }) in self.users.extract_if(.., |row, _| !used.contains(row)) {
+        for (row, AclFlow { flow, .. }) in self.flows.extract_if(.., |row, _| !used.contains(row)) {
             self.free_rows.push(row);
             let path = path_of(&flow);
             if let Some(count @ 2..) = self.flow_counts.remove(&path) {

@@ -1,6 +1,6 @@
 //! Derives [service flows](dataplane::flows::ServiceFlow) from offloaded TCP connections, so that
-//! the same client's later connections to that server's port need no worker. Any table change that
-//! can affect a service flow revokes it.
+//! the same client's later connections to that server's port need no worker. Any table change or
+//! DNS response that can affect a service flow revokes it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

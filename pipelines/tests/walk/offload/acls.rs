@@ -12,7 +12,7 @@ use crate::cache::conntrack_state;
 use crate::prelude::*;
 
 pub(super) const DENY: Rule = Rule { allows: false, ..ANY };
-pub(super) const SERVER_PORT: u16 = 9000;
+const SERVER_PORT: u16 = 9000;
 
 /// What a user can see of a switch's ACLs.
 #[derive(Debug, PartialEq)]
