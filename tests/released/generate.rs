@@ -1,6 +1,8 @@
 //! Generates a release's compatibility fixtures by running that release's binary. README.md says
 //! how to run this program.
 
+#[path = "../tests/end_to_end/released/guest.rs"]
+mod guest;
 #[expect(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/end_to_end/released/hosts.rs"]
 mod hosts;

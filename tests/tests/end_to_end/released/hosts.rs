@@ -4,6 +4,7 @@
 use serde::Deserialize;
 use tests::prelude::*;
 
+use super::guest;
 use super::interface::{self, Names};
 use super::release::Release;
 
@@ -235,6 +236,9 @@ impl Host<'_> {
             let mut body = object.body.clone();
             body["name"] = name.into();
             self.api("POST", collection, &body).unwrap();
+            if name == guest::NAME {
+                guest::arrive_and_resolve(&self.pair.testbed, &self.pair.hosts[0]);
+            }
         }
         for table in &self.pair.release.record_tables {
             self.api("PUT", &format!("{table}/first"), &json!({ "value": "67" })).unwrap();

@@ -27,6 +27,7 @@ macro_rules! test_each_release {
 }
 
 mod direct;
+mod guest;
 mod hosts;
 mod interface;
 mod lifecycle;
