@@ -14,7 +14,7 @@ use super::object_flags::{EndpointKeys, NetworkKeys, PeerKeys};
 use super::objects::{Object, Remotes, Services};
 use super::show::Show;
 
-/// Networks, encryption and a firewall for containers and virtual machines.
+/// A userspace virtual switch for network cards, containers and virtual machines.
 ///
 /// Exit codes: 0 success, 1 failure, 2 usage or configuration error.
 #[derive(Debug, Parser)]
