@@ -51,6 +51,15 @@ impl<const N: usize> Testbed<Lan<N>> {
 }
 
 impl<const N: usize> Lan<N> {
+    /// Joins two hosts by a veth pair. Each end is a host's number and its device's name.
+    pub fn add_cable(&self, ends: [(usize, &str); 2]) {
+        let [(first, device), (second, peer)] =
+            ends.map(|(host, device)| (&self.namespaces[host], device));
+        first.netlink(|netlink| netlink.add_veth(device, peer, 1, Some(second.netns()))).unwrap();
+        first.change_link(device, |netlink, index| netlink.set_up(index));
+        second.change_link(peer, |netlink, index| netlink.set_up(index));
+    }
+
     /// The directory with a host's `etc`, `lib` and `log`.
     pub fn disk(&self, host: usize) -> PathBuf {
         self.disks.path().join(self.namespaces[host].name())

@@ -43,6 +43,7 @@ mod egress_nat;
 mod encrypted_offload;
 mod environment;
 mod event_loops;
+mod examples;
 mod explain;
 mod firewalls;
 mod floods;

@@ -1,0 +1,116 @@
+//! Runs the files of `examples` with the commands of the README and of their guide pages. Veths
+//! have the names of the cards.
+
+use tests::prelude::*;
+
+use crate::tutorial::run_blocks;
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+const README: &str = "README.md";
+const TWO_CARDS_PAGE: &str = "docs/guide/two-cards.md";
+const LINK_PAGE: &str = "docs/guide/encrypted-link.md";
+const VIP_PAGE: &str = "docs/guide/vip.md";
+
+#[test]
+fn the_pages_show_the_example_files() {
+    for (page, example) in [
+        (README, "two-cards"),
+        (TWO_CARDS_PAGE, "two-cards"),
+        (LINK_PAGE, "link-a"),
+        (VIP_PAGE, "vip"),
+    ] {
+        let file = read(&format!("examples/{example}.toml"));
+        assert_contains(&read(page), &format!("```toml\n{file}```"));
+    }
+}
+
+#[test]
+fn the_generator_measures_the_switch_of_the_readme() {
+    let testbed = Testbed::<Lan<2>>::lan();
+    testbed.add_cable([(0, "eth1"), (1, "eth1")]);
+    testbed.add_cable([(0, "eth2"), (1, "eth2")]);
+    assert_eq!(run_page(&testbed.hosts, &read(README)), [2]);
+    assert_healthy(&testbed.hosts[0], "examples/two-cards.toml");
+}
+
+#[test]
+fn tcp_passes_between_two_cards() {
+    let testbed = Testbed::<Lan<3>>::lan();
+    testbed.add_cable([(0, "eth1"), (1, "eth1")]);
+    testbed.add_cable([(0, "eth2"), (2, "eth1")]);
+    let page = read(TWO_CARDS_PAGE);
+    let (with_cards, _) = page.split_once("\n## Measure it").unwrap();
+    assert_eq!(run_page(&testbed.hosts, with_cards), [8, 1, 1]);
+}
+
+#[test]
+fn the_generator_measures_the_switch_without_cards() {
+    let testbed = Testbed::<Lan<1>>::lan();
+    let page = read(TWO_CARDS_PAGE);
+    let (_, without_cards) = page.split_once("\n## Measure it").unwrap();
+    assert_eq!(run_page(&testbed.hosts, without_cards), [6]);
+}
+
+#[test]
+fn tcp_passes_the_link_between_two_lans_encrypted() {
+    let testbed = Testbed::<Lan<4>>::lan();
+    testbed.add_cable([(0, "eth1"), (2, "eth1")]);
+    testbed.add_cable([(1, "eth1"), (3, "eth1")]);
+    let [host_a, host_b, ..] = &testbed.hosts;
+    let page = read(LINK_PAGE)
+        .replace("FINGERPRINT_A", &host_a.run("heddle fingerprint"))
+        .replace("FINGERPRINT_B", &host_b.run("heddle fingerprint"));
+    assert_eq!(run_page(&testbed.hosts, &page), [6, 5, 3]);
+    for host in [host_a, host_b] {
+        assert_healthy(host, "link.toml");
+    }
+    // The SAs have carried the page's whole file.
+    let report: Value = host_a.run("heddle show sas --json").parse().unwrap();
+    let bytes = report["sas"].as_array().unwrap().iter().map(|sa| sa["bytes"].as_u64().unwrap());
+    assert!(bytes.sum::<u64>() > 588_895, "{report}");
+}
+
+#[test]
+fn clients_on_a_lan_reach_the_healthy_backends_of_a_vip() {
+    let testbed = Testbed::<Lan<2>>::lan();
+    testbed.add_cable([(0, "eth1"), (1, "eth1")]);
+    let page = read(VIP_PAGE);
+    let (start, failure) = page.split_once("\n## Lose a server").unwrap();
+    assert_eq!(run_page(&testbed.hosts, start), [5, 2]);
+    assert_healthy(&testbed.hosts[0], "examples/vip.toml");
+    assert_eq!(run_page(&testbed.hosts, failure), [4]);
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(Path::new(ROOT).join(path)).expect(path)
+}
+
+/// Runs a page's commands in a directory that has `examples`. Returns the number of commands in
+/// each block.
+fn run_page(hosts: &[Machine], page: &str) -> Vec<usize> {
+    for host in hosts {
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(Path::new(ROOT).join("examples")).arg(host.path_via_proc("/tmp"));
+        stdout_of(&mut copy);
+    }
+    let lines = page.lines().map(|line| match line.split_once("# ") {
+        Some((prompt, command)) if prompt.starts_with("host-") => {
+            // A reader waits for the daemon's log line before the next command.
+            let wait = " >> /var/log/heddle 2>&1 & until heddle show ports; do sleep 0.1; done";
+            let command =
+                command.strip_suffix(" &").map_or(command.into(), |run| [run, wait].concat());
+            format!("{prompt}# cd /tmp; {command}\n")
+        }
+        _ => format!("{line}\n"),
+    });
+    run_blocks(hosts, &String::from_iter(lines))
+}
+
+/// Asserts that neither `check` nor `status` warns of anything. `file` is relative to the directory
+/// of [`run_page`].
+fn assert_healthy(host: &Machine, file: &str) {
+    let summary = host.run(&format!("heddle check --config /tmp/{file} 2>&1"));
+    assert!(!summary.contains("warning"), "{summary}");
+    assert_contains(&host.run("heddle status"), "Nothing needs attention");
+}
