@@ -12,7 +12,8 @@ use hyper::Method;
 use protocols::path_probe::{self, PathResult};
 use serde_json::json;
 
-use super::args::{CONFIG_PATH, Doctor};
+use super::args::{API_SOCKET, CONFIG_PATH, Doctor};
+use super::service::Service;
 use super::{Failure, print, print_json};
 
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
@@ -86,7 +87,10 @@ fn load_setup(
         },
         false => (api, error),
     };
-    checks.push(check_unavailable_daemon(api, &error));
+    let is_installed_daemon =
+        api == Path::new(API_SOCKET) || (path == Path::new(CONFIG_PATH) && !is_assumed);
+    let service = is_installed_daemon.then(Service::query).flatten();
+    checks.push(check_unavailable_daemon(api, &error, service));
     let model = match doctor::plan_file(contents) {
         Ok(model) => model,
         Err(errors) => {
@@ -154,10 +158,16 @@ fn probe_paths(client: &Client) -> Result<Vec<PathResult>, client::Error> {
     Ok(serde_json::from_value::<ProbedPaths>(client.call(Method::POST, DOCTOR_PATH, None)?)?.paths)
 }
 
-fn check_unavailable_daemon(api: &Path, error: &client::Error) -> Check {
+fn check_unavailable_daemon(api: &Path, error: &client::Error, service: Option<Service>) -> Check {
     let check = Check::new("daemon", api.display());
     match error {
-        _ if is_not_running(error) => check.skip("not running"),
+        _ if is_not_running(error) => match service.as_ref().and_then(Service::reason_to_run) {
+            Some(reason) => check.fail(
+                format!("not running, and {reason}"),
+                "see `journalctl -u heddle`, and run `systemctl restart heddle`",
+            ),
+            None => check.skip("not running"),
+        },
         client::Error::Unreachable { .. } => check.skip(error),
         client::Error::Rejected { status, .. } if *status == hyper::StatusCode::FORBIDDEN => {
             check.skip(error)

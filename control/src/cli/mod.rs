@@ -22,6 +22,7 @@ mod output;
 mod perf;
 mod replay;
 mod search;
+mod service;
 mod setup;
 mod setup_podman;
 mod setup_pods;

@@ -13,6 +13,7 @@ use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
 use super::args::CONFIG_PATH;
+use super::service::{UNIT, has_systemd};
 use super::setup_pods::PodNetwork;
 use super::{Failure, print};
 
@@ -21,8 +22,6 @@ const GENERATED_CONFIG_FILE: &str = "default.toml";
 /// The `[underlay]` table of the default configuration. It names no device, so that the underlay
 /// follows the swarm.
 const UNDERLAY_TOML: &str = "\n[underlay]\nvxlan_port = 4790\n";
-/// This directory exists only if systemd is the init system (sd_booted(3)).
-const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -70,13 +69,13 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
         print(format!("for overlays, add this to {CONFIG_PATH}:\n{UNDERLAY_TOML}"))?;
     }
     super::setup_podman::run()?;
-    if !Path::new(SYSTEMD_DIRECTORY).exists() {
+    if !has_systemd() {
         return print("systemd is not running: start the daemon with `heddle run`");
     }
     for action in ["enable", "restart"] {
-        let status = Command::new("systemctl").args([action, "heddle.service"]).status();
+        let status = Command::new("systemctl").args([action, UNIT]).status();
         if !status.map_err(file_error(Path::new("systemctl")))?.success() {
-            return Err(Failure::failed(format!("`systemctl {action} heddle.service` failed")));
+            return Err(Failure::failed(format!("`systemctl {action} {UNIT}` failed")));
         }
     }
     print("heddle is running")?;
