@@ -1,6 +1,7 @@
 //! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms, of CNI chains and
 //! of Podman's networks, on the control thread.
 
+use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -53,6 +54,10 @@ impl DockerTasks {
             docker.tasks.spawn_local(watcher.map_err(docker_error)?.watch());
             if host.swarm_setup {
                 let state_dir = host.state.join(SWARM_PLUGIN_DIR);
+                // The plugin of a version before 0.5.0 mounts it, and Docker panics without it.
+                if let Err(error) = fs::create_dir_all(&state_dir) {
+                    tracing::warn!(%error, "cannot create {}", state_dir.display());
+                }
                 docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state_dir).run());
             }
         }

@@ -52,6 +52,8 @@ pub(super) struct Driver {
     /// Whether the last wait for the daemon timed out.
     pub(super) daemon_is_down: Cell<bool>,
     pub(super) is_in_daemon: Cell<bool>,
+    /// Why the state file could not be read. The driver then answers only the handshake.
+    state_error: Option<String>,
 }
 
 const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -99,12 +101,20 @@ impl Driver {
             cleanup_wakeup: Notify::new(),
             daemon_is_down: Cell::new(false),
             is_in_daemon: Cell::new(false),
+            state_error: None,
         }
+    }
+
+    pub(super) fn refusing(self, state_error: &crate::Error) -> Self {
+        Self { state_error: Some(state_error.to_string()), ..self }
     }
 
     /// Handles one plugin method; `None` if it is not implemented.
     pub(super) async fn handle(&self, method: &str, body: Value) -> Result<Option<Value>> {
         if !HANDSHAKE_METHODS.contains(&method) {
+            if let Some(error) = &self.state_error {
+                return Err(DriverError::UnreadableState(error.clone()));
+            }
             self.clean_up_once().await?;
         }
         let _guard = match NETWORK_METHODS.contains(&method) {

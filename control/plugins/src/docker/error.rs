@@ -21,6 +21,10 @@ pub(super) enum DriverError {
     Api(#[from] client::Error),
     #[error(transparent)]
     State(#[from] WriteError),
+    #[error(
+        "restore or remove swarm/docker.json in heddle's state directory, and restart Docker: {0}"
+    )]
+    UnreadableState(String),
     #[error(transparent)]
     Option(#[from] OptionError),
     #[error(transparent)]

@@ -1,8 +1,8 @@
 //! Packages this program as a managed Docker plugin, which swarm mode requires.
 //!
-//! The plugin forwards no packets; the host's daemon does, whatever happens to the plugin. Docker
-//! 20.10 does not start if the plugin of one of its networks fails to, so nothing is mounted that
-//! may be missing.
+//! The plugin forwards no packets; the host's daemon does, whatever happens to the plugin. Docker does
+//! not start if an enabled plugin fails to, so nothing is mounted that may be missing, even after
+//! heddle's removal.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf, absolute};
 use std::{env, io};
 
 use crate::Error;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde_json::{Value, json};
 
 /// The name of the plugin's socket, in a directory shared with Docker.
@@ -20,6 +21,10 @@ const PROGRAM_NAME: &str = "heddle";
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
+/// Mount options. No mount is recursive, because a submount of a container's network namespace
+/// would keep that namespace alive. `private` keeps out the engine's later mounts in `/var/lib`.
+const READ_ONLY: &[&str] = &["bind", "ro"];
+const WRITABLE: &[&str] = &["bind", "rw", "private"];
 
 /// The environment variable that makes the plugin wait until its host has joined the cluster. It is
 /// set if `host.swarm_setup` installs it.
@@ -34,12 +39,11 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     };
     let program = env::current_exe().map_err(file_error(Path::new("this program")))?;
     let api = absolute(api).map_err(file_error(api))?;
-    let state = absolute(state).map_err(file_error(state))?;
     // Docker runs the contents as root, so other users must not change them.
     DirBuilder::new().mode(0o700).create(directory).map_err(file_error(directory))?;
     let rootfs = directory.join("rootfs");
     fs::create_dir(&rootfs).map_err(file_error(&rootfs))?;
-    fs::create_dir_all(&state).map_err(file_error(&state))?;
+    let state = create_state_dir(state).map_err(file_error(state))?;
     fs::copy(&program, rootfs.join(PROGRAM_NAME)).map_err(file_error(&rootfs))?;
     let path = directory.join("config.json");
     fs::write(&path, format!("{:#}\n", plugin_config(&api, &state))).map_err(file_error(&path))
@@ -52,12 +56,11 @@ pub(super) fn plugin_tar(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec<u8>> {
-    fs::create_dir_all(state)?;
     let mut archive = tar::Builder::new(Vec::new());
     archive.mode(tar::HeaderMode::Deterministic);
     // Docker cannot unpack GNU sparse entries, and linkers leave holes in executables.
     archive.sparse(false);
-    let mut config = plugin_config(&absolute(api)?, &absolute(state)?);
+    let mut config = plugin_config(&absolute(api)?, &create_state_dir(state)?);
     config["env"] = json!([{ "name": EXPECT_CLUSTER_VAR, "value": "1" }]);
     let config = config.to_string();
     let mut header = tar::Header::new_gnu();
@@ -69,15 +72,22 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     archive.into_inner()
 }
 
+/// Creates the directory, and returns its path without symbolic links, which would lead elsewhere
+/// in the plugin.
+fn create_state_dir(state: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(state)?;
+    state.canonicalize()
+}
+
 /// The plugin's `config.json` (moby's `types.PluginConfig`).
 fn plugin_config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists());
-    let libraries = libraries.map(|path| bind_mount(path, path, "ro"));
+    let libraries = libraries.map(|path| bind_mount(path, path, READ_ONLY));
     let (api_bind, api) = api_mount(api);
-    let state_bind = bind_mount(state, Path::new(STATE_MOUNT_POINT), "rw");
+    let (state_bind, state) = state_mount(state);
     json!({
         "description": "heddle for swarm mode",
-        "entrypoint": [format!("/{PROGRAM_NAME}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE_MOUNT_POINT],
+        "entrypoint": [format!("/{PROGRAM_NAME}"), "--api", api, "docker-plugin", "--swarm", "--state", state],
         "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET_NAME },
         "network": { "type": "none" },
         "linux": { "capabilities": [], "allowAllDevices": false, "devices": [] },
@@ -89,15 +99,36 @@ fn plugin_config(api: &Path, state: &Path) -> Value {
 /// socket nor its directory need exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let source = socket.ancestors().take(3).last().unwrap_or(socket);
-    let path_in_plugin =
-        Path::new(API_MOUNT_POINT).join(socket.strip_prefix(source).unwrap_or(socket));
-    (bind_mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
+    mount_ancestor(socket, source, Path::new(API_MOUNT_POINT), READ_ONLY)
 }
 
-/// Describes a bind mount. It is non-recursive, because a submount of a container's network
-/// namespace would keep that namespace alive.
-fn bind_mount(source: &Path, destination: &Path, access: &str) -> Value {
-    json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
+/// Returns the bind mount for the plugin's state, and that directory's path inside the plugin. The
+/// source is the parent of heddle's state directory, which outlasts a purge. It is further down if
+/// that is `/` or in another mount.
+fn state_mount(state: &Path) -> (Value, PathBuf) {
+    let state_mount_id = mount_id(state);
+    let is_usable = |path: &&Path| path.parent().is_some() && mount_id(path) == state_mount_id;
+    let source = state.ancestors().take(3).take_while(is_usable).last().unwrap_or(state);
+    mount_ancestor(state, source, Path::new(STATE_MOUNT_POINT), WRITABLE)
+}
+
+fn mount_id(path: &Path) -> Option<u64> {
+    statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok().map(|status| status.stx_mnt_id)
+}
+
+/// Returns the bind mount of `ancestor`, and what `path` is called inside the plugin.
+fn mount_ancestor(
+    path: &Path,
+    ancestor: &Path,
+    destination: &Path,
+    options: &[&str],
+) -> (Value, PathBuf) {
+    let path_in_plugin = destination.join(path.strip_prefix(ancestor).unwrap_or(path));
+    (bind_mount(ancestor, destination, options), path_in_plugin)
+}
+
+fn bind_mount(source: &Path, destination: &Path, options: &[&str]) -> Value {
+    json!({ "type": "bind", "source": source, "destination": destination, "options": options })
 }
 
 #[cfg(test)]
@@ -123,12 +154,22 @@ mod tests {
     }
 
     #[test]
-    fn api_mount_does_not_require_the_socket_to_exist() {
-        let api = Path::new("/run/heddle/heddle.sock");
-        let config = plugin_config(api, Path::new("/var/lib/heddle/swarm"));
+    fn mounts_require_neither_the_socket_nor_the_state_directory_to_exist() {
+        let directory = tempfile::tempdir().unwrap();
+        let lib = directory.path().canonicalize().unwrap();
+        let state = create_state_dir(&lib.join("heddle/swarm")).unwrap();
+        let config = plugin_config(Path::new("/run/heddle/heddle.sock"), &state);
         assert_eq!(config["entrypoint"][2], "/host/api/heddle/heddle.sock");
+        assert_eq!(config["entrypoint"][6], "/host/state/heddle/swarm");
         let mounts = config["mounts"].as_array().unwrap();
         let sources: Vec<_> = mounts.iter().map(|mount| &mount["source"]).rev().take(2).collect();
-        assert_eq!(sources, ["/var/lib/heddle/swarm", "/run"]);
+        assert_eq!(sources, [lib.to_str().unwrap(), "/run"]);
+    }
+
+    #[test]
+    fn state_mount_stays_within_the_mount_of_the_state_directory() {
+        let (mount, path) = state_mount(Path::new("/dev/pts/ptmx"));
+        assert_eq!(mount["source"], "/dev/pts");
+        assert_eq!(path, Path::new("/host/state/ptmx"));
     }
 }

@@ -95,10 +95,18 @@ pub struct Plugin {
 
 impl Plugin {
     /// Creates the plugin's server on `socket` for the daemon at `api`. Its state file is loaded
-    /// from the directory `state`.
+    /// from the directory `state`. In swarm scope an unreadable file fails each request instead.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
-        let driver = Rc::new(Driver::new(AsyncClient::at(api), StateFile::open(state)?, scope));
-        Ok(Self { driver, socket })
+        let new_driver = |state| Driver::new(AsyncClient::at(api), state, scope);
+        let driver = match StateFile::open(state) {
+            // If a managed plugin exits, Docker delays its own start, and then disables the plugin.
+            Err(error) if scope == Scope::Swarm => {
+                tracing::error!(%error, "the plugin refuses all requests");
+                new_driver(StateFile::default()).refusing(&error)
+            }
+            state => new_driver(state?),
+        };
+        Ok(Self { driver: Rc::new(driver), socket })
     }
 
     /// Sets the socket of Docker Engine, from which a local-scope driver then reads the names of
