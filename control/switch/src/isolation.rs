@@ -3,8 +3,10 @@
 //!
 //! A tc filter on each device discards every frame after heddle's sockets have seen it. nftables
 //! drops IP and ARP packets by device name, which covers a device that is created while heddle is
-//! down. Both stay until the port is removed. A device that the host uses itself gets neither.
+//! down, and a boot at which it fails to start. Both stay until the port is removed. A device
+//! that the host uses itself gets neither.
 
+mod boot_script;
 mod host_use;
 mod namespace;
 mod table;
@@ -114,6 +116,7 @@ impl Isolation {
         }
         self.namespaces.retain(|_, namespace| namespace.is_in_use());
         let host = self.namespaces.get(&None).filter(|_| firewall != Firewall::Off);
+        self.table.note_shared(host.into_iter().flat_map(Namespace::shared_devices));
         self.table.apply(host.into_iter().flat_map(Namespace::unshared_devices).collect());
     }
 

@@ -32,6 +32,11 @@ fn check_lifetime(io: &str) {
     // A guest restarts while heddle is down, and gets a new device.
     host.run(&format!("ip link delete vm0 && {PLUG_GUEST}"));
     assert_isolated(host);
+    // At a boot, `heddle-isolation.service` restores the tables.
+    host.run("nft flush ruleset");
+    wait_until_shared(host);
+    host.run("nft -f /var/lib/heddle/isolated-by-name");
+    assert_isolated(host);
     host.start_heddle();
     host.run("heddle upgrade");
     assert_isolated(host);

@@ -117,6 +117,13 @@ impl Namespace {
         !self.ports.is_empty() || !self.recorded.is_empty()
     }
 
+    pub(super) fn shared_devices(&self) -> impl Iterator<Item = &str> {
+        self.exposures.values().filter_map(|exposure| match exposure {
+            Exposure::Shared { device, .. } => Some(&**device),
+            Exposure::Failed { .. } => None,
+        })
+    }
+
     /// The names of the ports' devices that the host does not use, whether they exist or not.
     pub(super) fn unshared_devices(&self) -> impl Iterator<Item = &str> {
         let is_shared = |port| matches!(self.exposures.get(port), Some(Exposure::Shared { .. }));

@@ -1,11 +1,13 @@
 //! The nftables tables that drop IP and ARP packets from the ports' devices by name, also from
 //! those that do not exist yet.
 
+use std::collections::BTreeSet;
 use std::error::Error;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Key, Nftables, Rule, Set, Table};
+
+use super::boot_script::BootScript;
 
 const SET_NAME: &str = "devices";
 /// Ahead of reassembly and conntrack (`NF_IP_PRI_RAW_BEFORE_DEFRAG`).
@@ -14,9 +16,10 @@ const PRIORITY: i32 = -450;
 #[derive(Debug)]
 pub(super) struct NameTable {
     name: String,
-    /// An empty file that exists while the table may, so that a host without such ports does not
-    /// need nftables.
-    marker: PathBuf,
+    boot_script: BootScript,
+    /// The devices that the host has used while this process ran. The boot script leaves them out:
+    /// a shutdown removes their addresses, and the host needs them again at the next boot.
+    were_shared: BTreeSet<String>,
     nftables: Option<Nftables>,
     /// The devices in the table; `None` until a previous process's table has been replaced or
     /// removed.
@@ -27,8 +30,18 @@ pub(super) struct NameTable {
 
 impl NameTable {
     pub(super) fn new(name: String, state: &Path) -> Self {
-        let marker = state.join("isolated-by-name");
-        Self { name, marker, nftables: None, applied: None, generation: None }
+        Self {
+            name,
+            boot_script: BootScript::new(state),
+            were_shared: BTreeSet::new(),
+            nftables: None,
+            applied: None,
+            generation: None,
+        }
+    }
+
+    pub(super) fn note_shared<'a>(&mut self, devices: impl Iterator<Item = &'a str>) {
+        self.were_shared.extend(devices.map(str::to_owned));
     }
 
     /// Installs the table for `devices`, or removes it if there are none. It also restores a table
@@ -63,21 +76,23 @@ impl NameTable {
         };
         let table = Table { name: self.name.clone(), chains: vec![chain], ..Table::default() };
         let sets = [(SET_NAME.to_owned(), Set::Devices(devices.to_vec()))];
-        let marker_result = fs::write(&self.marker, "");
+        let names = devices.iter().map(String::as_str);
+        let at_boot: Vec<_> = names.filter(|name| !self.were_shared.contains(*name)).collect();
+        let script_result = self.boot_script.write(&self.name, PRIORITY, &at_boot);
         let nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
         let nftables = self.nftables.insert(nftables);
         nftables.replace_with(&table, &sets)?;
         nftables.replace_arp(&table, &sets)?;
-        Ok(marker_result?)
+        Ok(script_result?)
     }
 
     fn remove(&mut self) -> Result<(), Box<dyn Error>> {
-        if self.nftables.is_none() && !self.marker.exists() {
+        if self.nftables.is_none() && !self.boot_script.exists() {
             return Ok(());
         }
         let mut nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
         nftables.remove(&self.name)?;
         nftables.remove_arp(&self.name)?;
-        Ok(fs::remove_file(&self.marker)?)
+        Ok(self.boot_script.remove()?)
     }
 }
