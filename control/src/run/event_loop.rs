@@ -32,6 +32,8 @@ use super::{RunError, spoofing};
 /// table update.
 const SNOOPING_INTERVAL: Duration = Duration::from_millis(5);
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// Removing thousands of devices takes longer than the unit's `TimeoutStopSec`.
+const DETACH_TIMEOUT_US: u32 = 600_000_000;
 
 pub(super) struct Signals {
     terminate: Signal,
@@ -84,6 +86,9 @@ impl EventLoop {
             self.docker.plugin_socket.take().into_iter().for_each(Socket::leave);
         } else {
             tell_systemd(&[NotifyState::Stopping]);
+        }
+        if mode == ShutdownMode::Detach {
+            tell_systemd(&[NotifyState::ExtendTimeoutUsec(DETACH_TIMEOUT_US)]);
         }
         if mode == ShutdownMode::Detach
             && self.cni.is_some()
