@@ -14,6 +14,7 @@ pub mod display_names;
 pub mod files;
 pub mod hash;
 pub mod host_listeners;
+pub mod memory_limits;
 pub mod privileges;
 pub mod secret_string;
 pub mod service_thread;

@@ -79,6 +79,8 @@ pub struct ConfigFile {
     pub last_drop_is_policy: bool,
     /// `host.busy_poll`.
     pub busy_poll: bool,
+    /// Whether the file sets `host.memory`.
+    has_memory: bool,
 }
 
 keys! {
@@ -129,13 +131,14 @@ impl From<Config> for ConfigFile {
             routes_swarm_subnets: true,
             last_drop_is_policy: false,
             busy_poll: true,
+            has_memory: true,
         }
     }
 }
 
 impl ConfigFile {
     /// Reads the file at `path`. An error has all mistakes in the file, or the reason why it cannot
-    /// be read.
+    /// be read. The default of `host.memory` fits this host and the calling process's cgroup.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
         let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
@@ -143,7 +146,13 @@ impl ConfigFile {
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
         })?;
-        Self::parse(&text, &name)
+        let mut file = Self::parse(&text, &name)?;
+        if !file.has_memory
+            && let Some(limit) = base::memory_limits::lowest()
+        {
+            file.config.host.fit_default_memory(limit);
+        }
+        Ok(file)
     }
 
     /// Parses a configuration. `file_name` is used in error messages.
@@ -181,6 +190,7 @@ impl ConfigFile {
                 routes_swarm_subnets: host_flag(Host::read_route_swarm_subnets).unwrap_or(true),
                 last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),
                 busy_poll: host_flag(Host::read_busy_poll).unwrap_or(true),
+                has_memory: root.get("host").is_some_and(|host| host.get("memory").is_some()),
             });
         }
         let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);

@@ -97,6 +97,7 @@ mod services;
 mod shared_nic;
 mod shared_subnet;
 mod shared_target;
+mod small_host;
 mod soak;
 mod stacks;
 mod status;

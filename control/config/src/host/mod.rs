@@ -88,7 +88,8 @@ keys! {
     /// Listen address for [Prometheus metrics](observability.md#metrics).
     metrics: Option<SocketAddr> = METRICS_FORMAT, default: "127.0.0.1:9477", restart: host.metrics;
     /// Memory budget for packet buffers and learned MAC addresses, at least 64MiB. It also sizes
-    /// [conntrack](operations.md#conntrack).
+    /// [conntrack](operations.md#conntrack). On a host or in a cgroup with less than 2 GiB, the
+    /// default is [about a quarter of that](devices.md#memory).
     memory: Size = MEMORY_FORMAT, default: "512MiB", restart: host.memory;
     /// Name of the private network namespace that holds heddle's ends of veth pairs. Must differ
     /// between heddle instances on a host.
@@ -193,6 +194,13 @@ impl Host {
         Self::read_cluster_dns(fields);
         Self::read_busy_poll(fields);
         host
+    }
+
+    /// Lowers the default of `memory` to a quarter of `limit` bytes. It rounds up, because the
+    /// kernel reports a little less than a host has.
+    pub(crate) fn fit_default_memory(&mut self, limit: u64) {
+        let quarter = (limit / 4).next_multiple_of(32 << 20);
+        self.memory = Size(quarter.max(MEMORY_FLOOR.0).min(self.memory.0));
     }
 
     pub(crate) fn read_cluster_dns(fields: &mut Fields<'_>) -> bool {

@@ -150,3 +150,12 @@ fn api_bodies_are_validated_like_the_configuration_file() {
     assert!(Network::from_json(json!([])).is_err());
     assert!(Port::from_json(json!({})).unwrap_err().len() == 3);
 }
+
+#[test]
+fn default_memory_is_a_quarter_of_a_small_limit() {
+    for (limit_mib, memory_mib) in [(0, 64), (460, 128), (512, 128), (1950, 512), (1 << 40, 512)] {
+        let mut host = Host::default();
+        host.fit_default_memory(limit_mib << 20);
+        assert_eq!(host.memory.bytes(), memory_mib << 20, "{limit_mib} MiB");
+    }
+}

@@ -25,6 +25,7 @@ use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_V2};
 
 use super::handoff::MISSING_FD_ERROR;
+use super::pinned_memory::admit_array;
 
 /// A conntrack table gets one entry per this many bytes of `host.memory`. The table's own memory is
 /// not charged to that budget.
@@ -426,7 +427,10 @@ impl Table {
         let _ = fs::remove_file(&path);
         let line_count = conntrack::lines_with_trailer(self.current.capacity());
         let lines = match directory.base {
-            BPFFS_TABLES_DIR => SharedLines::create_array(Some(&path), LAYOUT, line_count),
+            BPFFS_TABLES_DIR => {
+                admit_array(line_count * 64)?;
+                SharedLines::create_array(Some(&path), LAYOUT, line_count)
+            }
             _ => SharedLines::create_file(&path, LAYOUT, line_count),
         }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);

@@ -130,7 +130,12 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<OpenedBackend, IoBackend
 fn has_zero_copy(request: &OpenRequest<'_>) -> Result<bool, IoBackendError> {
     let ledger = &request.resources.ledger;
     let device = request.link.index;
-    let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
+    let pin_check = request.resources.pin_check;
+    // The probe pins the packet memory. If that does not fit, `open_xdp` reports it.
+    let probe = || {
+        pin_check.admit(ledger.arena(), 1).is_err()
+            || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 })
+    };
     let query = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
     Ok(request.netns.run(query)??)
 }

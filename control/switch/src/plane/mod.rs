@@ -9,6 +9,7 @@
 //! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
 //! | `virtual_ports` | gateways and tunnels |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
+//! | `pinned_memory` | whether the memory of AF_XDP and BPF arrays fits the host and the cgroup |
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
 //! | `open_connections` | the endpoints' open connections, for conntrack tables that start empty |
 //! | `reserved`, `proxy` | published ports |
@@ -48,6 +49,7 @@ mod offload_programs;
 mod offloads;
 mod open_connections;
 mod packets;
+mod pinned_memory;
 mod port;
 mod port_error;
 mod port_spec;

@@ -21,12 +21,14 @@ use super::bindings::Bindings;
 use super::fill::{Budget, Grant};
 use super::offload::vxlan;
 use super::offload_programs::OffloadPrograms;
+use super::pinned_memory::PinCheck;
 
 /// The private namespace and other resources shared by socket-backed ports, each created on first
 /// use.
 pub struct PortResources {
     pub(super) ledger: Arc<Ledger>,
     pub(super) fill_budget: Budget,
+    pub(super) pin_check: PinCheck,
     pub(super) xsk_bindings: Bindings,
     pub(super) store: DescriptorStore,
     netns: OnceCell<Netns>,
@@ -87,6 +89,7 @@ impl PortResources {
         Self {
             ledger,
             fill_budget,
+            pin_check: PinCheck::new(),
             xsk_bindings,
             store,
             netns,

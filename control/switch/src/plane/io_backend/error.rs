@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use super::stack::Unsupported;
+use crate::plane::pinned_memory::MemoryShortage;
 use crate::plane::private_netns::PortResourcesError;
 
 /// An error in opening an I/O backend. The messages give no advice, since that depends on the kind
@@ -19,6 +20,8 @@ pub enum IoBackendError {
     Netns(#[from] netns::Error),
     #[error(transparent)]
     Resources(#[from] PortResourcesError),
+    #[error(transparent)]
+    Memory(#[from] MemoryShortage),
     #[error(transparent)]
     Ethtool(#[from] ethtool::Error),
     #[error(transparent)]

@@ -26,6 +26,10 @@ pub(in crate::plane) fn open_xdp(
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
     let DeviceStack { devices, vlan, uses_lower_devices } = receiving_stack(request)?;
+    // Check the memory before a program is attached, which can reset the link.
+    let queues = devices.iter().map(|link| count_queues(request.netns, link).map(|n| n.receive));
+    let queues = queues.sum::<Result<u32, _>>()?;
+    request.resources.pin_check.admit(request.resources.ledger.arena(), queues)?;
     let workers = request.workers.len();
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { worker_count: workers, ..Sockets::default() };
