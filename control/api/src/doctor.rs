@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Api;
 use super::response::{ApiResponse, Reply};
-use crate::show;
+use crate::{port_checks, show};
 
 /// The body of the response to `GET /v1/doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -28,7 +28,8 @@ pub struct DoctorInput {
     #[serde(default)]
     pub unserved: Vec<Check>,
     /// Warnings about loops, about devices whose frames pass no ACL, and about an underlay that is
-    /// not on the swarm's data path.
+    /// not on the swarm's data path. Also endpoints that do not work, ports that drop nearly
+    /// everything, and offload that could not start.
     #[serde(default)]
     pub device_warnings: Vec<Check>,
     /// The installation of Docker's plugin, with `host.swarm_setup`.
@@ -101,10 +102,11 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let bridges = doctor::check_bridge_acls(daemon.switch().inventory.model());
     let gaps = daemon.switch().confinement_gaps().into_iter();
     let gaps = gaps.map(|gap| Check::new("acl", gap.container).warn(gap.problem, gap.fix));
-    ports.chain(underlay).chain(loops).chain(bridges).chain(gaps).collect()
+    let warnings = ports.chain(underlay).chain(loops).chain(bridges).chain(gaps);
+    port_checks::all(daemon.switch()).chain(warnings).collect()
 }
 
-fn daemon_setup(daemon: &Daemon) -> Setup {
+pub(crate) fn daemon_setup(daemon: &Daemon) -> Setup {
     let switch = daemon.switch();
     let cluster = show::cluster::View::of(daemon);
     let ports = show::ports::View::of(switch).ports.into_iter();

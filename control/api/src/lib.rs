@@ -11,6 +11,7 @@
 //! | `trace`, `capture`, `explain`, `observe` | serve the tools of the `diagnostics` crate |
 //! | `records` | plugin data |
 //! | `doctor` | the setup and the path probes for `heddle doctor` |
+//! | `port_checks` | the checks of ports that `heddle status` and `heddle doctor` share |
 //! | [`show`] | the views of `heddle show`, as JSON and as tables |
 //! | [`metrics`] | the exporter; it reads objects with the same code as `show`, and `families` names the metrics |
 //! | `openapi` | the OpenAPI document; a test compares it with `control/contracts/openapi.json` |
@@ -39,6 +40,7 @@ mod names;
 mod objects;
 mod observe;
 mod openapi;
+mod port_checks;
 pub mod query;
 mod records;
 mod redact;

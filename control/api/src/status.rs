@@ -12,9 +12,9 @@ use model::access::Member;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::show::ports::State;
+use crate::doctor::daemon_setup;
 use crate::show::services::Listener;
-use crate::{names, show};
+use crate::{names, port_checks, show};
 
 /// The body of `/v1/status`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -131,16 +131,12 @@ impl Status {
                 );
             }
         }
-        for port in show::ports::View::of(daemon.switch()).ports {
-            // `heddle doctor` has the host's own devices.
-            let is_endpoint = !matches!(&*port.kind, "underlay" | "uplink");
-            if let Some(reason) =
-                port.reason.filter(|_| port.state == State::Waiting && is_endpoint)
-            {
-                let check = Check::new("endpoint", names.replace(&port.name));
-                self.problems
-                    .push(check.warn(reason, "start its container, or run `heddle endpoint rm`"));
-            }
+        // The daemon checks the devices, because the client may be in another network namespace.
+        let mut checks = doctor::check_devices(&daemon_setup(daemon));
+        checks.extend(port_checks::endpoints(daemon.switch()));
+        for mut check in checks.into_iter().filter(Check::is_problem) {
+            check.rename(|text| names.replace(text));
+            self.problems.push(check);
         }
         for service in
             self.services.iter().filter(|service| service.ready == 0 && service.backends > 0)

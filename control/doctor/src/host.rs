@@ -8,7 +8,8 @@ use netdev::netlink::Netlink;
 
 use crate::{Check, Daemon, Device, Setup};
 
-pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
+/// Checks the host's devices that heddle uses. Call it in heddle's network namespace.
+pub fn check_devices(setup: &Setup) -> Vec<Check> {
     let check_device = |Device { name, kind, io, problem }: &Device| {
         if name.is_empty() {
             return Check::new("device", kind).problem(

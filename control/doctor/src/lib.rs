@@ -41,6 +41,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use docker::PluginSetup;
 pub use docker_networks::check_docker_networks;
+pub use host::check_devices;
 pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};

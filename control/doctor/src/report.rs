@@ -86,6 +86,18 @@ impl Check {
         Self { status: Status::Warning, ..self.fail(detail, fix) }
     }
 
+    /// Whether it is a failure or a warning.
+    pub fn is_problem(&self) -> bool {
+        matches!(self.status, Status::Failed | Status::Warning)
+    }
+
+    /// Passes its texts through `replace_names`.
+    pub fn rename(&mut self, replace_names: impl Fn(&str) -> String) {
+        for text in [&mut self.subject, &mut self.detail].into_iter().chain(&mut self.fix) {
+            *text = replace_names(text);
+        }
+    }
+
     pub(crate) fn problem(self, is_failure: bool, detail: impl Display, fix: impl Display) -> Self {
         if is_failure { self.fail(detail, fix) } else { self.warn(detail, fix) }
     }

@@ -42,17 +42,15 @@ pub(super) fn problems_without_probes(client: &Client) -> Result<Vec<Check>, cli
     if input.setup.netns == Setup::current_netns() {
         checks.extend(doctor::run_without_probes(&input.setup, &Daemon::Running(Ok(Vec::new()))));
     }
-    checks.retain(|check| matches!(check.status, Status::Failed | Status::Warning));
+    checks.retain(Check::is_problem);
     use_display_names(client, &mut checks);
     Ok(checks)
 }
 
 fn use_display_names(client: &Client, checks: &mut [Check]) {
     let names = super::names::fetch(client);
-    for Check { subject, detail, fix, .. } in checks {
-        for text in [subject, detail].into_iter().chain(fix) {
-            *text = names.replace(text);
-        }
+    for check in checks {
+        check.rename(|text| names.replace(text));
     }
 }
 

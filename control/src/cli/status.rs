@@ -22,7 +22,10 @@ pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
     let mut status: Status = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     let node = super::doctor::fetch_node(client)?;
     status.engines.splice(..0, node.describe_engine());
-    status.problems.extend(super::doctor::problems_without_probes(client)?);
+    let mut checks = super::doctor::problems_without_probes(client)?;
+    // The daemon has made some of them too.
+    checks.retain(|check| !status.problems.contains(check));
+    status.problems.extend(checks);
     status.problems.sort_by_key(|check| check.status != doctor::Status::Failed);
     if json {
         return print_json(&status);

@@ -38,6 +38,7 @@ impl Switch {
     /// Adds the old process's counters to those of the ports.
     pub fn import_counters(&mut self, counted: &SavedCounters) {
         saved_counters::restore(&mut self.plane, &mut self.ports, counted);
+        self.dropping.skip_counted(&self.plane, &self.ports, self.inventory.model());
     }
 
     /// Takes over the offloaded flows once the old process no longer maintains them, and revokes

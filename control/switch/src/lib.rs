@@ -21,6 +21,7 @@
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | [`loops`], `link_states` | ports that form a loop; which ports are cards, absent or blocked |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
+//! | [`dropping`] | ports that drop nearly all that they receive |
 //! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
 //!
@@ -35,6 +36,7 @@ mod backends;
 pub mod compile;
 mod conntrack_usage;
 mod cores;
+pub mod dropping;
 pub mod duplicates;
 mod error;
 mod gate;
@@ -116,6 +118,7 @@ pub struct Switch {
     health: BackendHealth,
     duplicates: Duplicates,
     loops: loops::Loops,
+    dropping: dropping::Dropping,
     /// Endpoints whose packets anti-spoofing drops.
     pub spoofing: Spoofing,
     conntrack_usage: ConntrackUsage,
@@ -165,6 +168,7 @@ impl Switch {
             health: BackendHealth::default(),
             duplicates: Duplicates::default(),
             loops: loops::Loops::default(),
+            dropping: dropping::Dropping::default(),
             spoofing: Spoofing::default(),
             conntrack_usage: ConntrackUsage::default(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
@@ -234,6 +238,11 @@ impl Switch {
     /// The ports that are blocked because of a loop.
     pub fn loops(&self) -> &loops::Loops {
         &self.loops
+    }
+
+    /// The ports and tunnels that drop nearly all that they receive.
+    pub fn dropping_ports(&self) -> impl Iterator<Item = dropping::Finding> {
+        self.dropping.findings()
     }
 
     /// The names of the ports of kind `device` whose frames can reach the host's stack, and why.

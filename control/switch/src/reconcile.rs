@@ -28,6 +28,7 @@ impl Switch {
         let now = self.plane.now().tick();
         self.duplicates.read_events(self.plane.duplicates(), model, now);
         self.spoofing.sample(&self.ports, model, now);
+        self.dropping.sample(&self.plane, &self.ports, model);
         self.loops.probe(&self.plane, &self.ports, model, &self.duplicates);
         self.update_link_states()
     }

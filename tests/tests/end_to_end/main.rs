@@ -80,6 +80,7 @@ mod perf;
 mod plugin_data;
 mod podman;
 mod policy;
+mod port_health;
 mod privileges;
 mod programs;
 mod published;

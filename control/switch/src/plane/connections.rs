@@ -68,6 +68,8 @@ pub(crate) struct Connections {
     checked_revision: u64,
     expiry: ExpiryScan,
     tc_tracking: Tracking,
+    /// Why the tc programs could not get a table.
+    pub(super) tracking_error: Option<String>,
 }
 
 /// The parts of the data plane that conntrack maintenance uses.
@@ -95,7 +97,15 @@ impl Connections {
     pub(super) fn new(tables: ConntrackTables) -> Self {
         let (adoption_deadline, old_snat_ips, checked_revision, expiry, tc_tracking) =
             Default::default();
-        Self { tables, adoption_deadline, old_snat_ips, checked_revision, expiry, tc_tracking }
+        Self {
+            tables,
+            adoption_deadline,
+            old_snat_ips,
+            checked_revision,
+            expiry,
+            tc_tracking,
+            tracking_error: None,
+        }
     }
 
     /// Records the IDs of new networks and endpoints in the conntrack tables. Also notes the
@@ -149,6 +159,7 @@ impl Connections {
             self.reset_unserved(datapath, &datapath.tables, &Scope::ALL);
         }
         if let Err(error) = self.maintain_tracking(datapath) {
+            self.tracking_error = Some(error.to_string());
             tracing::warn!(%error, "service flows are unavailable, so workers open every tracked connection");
         }
         let nat = self.tables.nat();
@@ -175,6 +186,7 @@ impl Connections {
             return Ok(());
         }
         self.tc_tracking = Tracking::Attempted(needed);
+        self.tracking_error = None;
         for (index, is_needed) in needed.into_iter().enumerate() {
             let previous = self.tables.current();
             if is_needed && !previous[index].is_bpf_usable() {

@@ -93,6 +93,7 @@ pub use error::PlaneError;
 pub use handoff::{PlaneHandoff, PlaneHandoffError, monotonic};
 pub use io_backend::IoBackend;
 pub use mtu_mismatch::MtuMismatch;
+pub use offload::Unoffloaded;
 pub use offload::vxlan::has_vxlan_device;
 pub use offload_programs::OffloadPrograms;
 pub use port::{Device, Owner, Port};

@@ -1,6 +1,7 @@
 //! Flow offload on the control thread: attaches the tc programs to the ports that support them,
 //! tells the workers which ports those are, and ages and revalidates the offloaded flows.
 
+mod failures;
 pub(super) mod parent;
 mod port;
 mod transit;
@@ -25,6 +26,7 @@ use super::virtual_ports::{VirtualPorts, share_counters};
 use super::workers::Workers;
 use super::{Plane, PlaneError, Ports, monotonic};
 
+pub use failures::Unoffloaded;
 pub(super) use port::PortOffload;
 
 pub(super) struct FlowOffload {
@@ -40,7 +42,8 @@ pub(super) struct FlowOffload {
 #[derive(PartialEq)]
 enum TransitVeth {
     Unchecked,
-    Unavailable,
+    /// Setting it up has failed with this error.
+    Unavailable(String),
     /// It is set up, and its end in the host's namespace has this index.
     Ready(u32),
 }
@@ -53,7 +56,7 @@ pub(super) struct OffloadContext<'a> {
     pub tables: &'a Tables,
 }
 
-/// An error in attaching a tc program. It is only logged, since workers then forward the port's
+/// An error in attaching a tc program. It is only reported, since workers then forward the port's
 /// flows.
 type AttachError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -106,7 +109,7 @@ impl FlowOffload {
     ) -> Result<(), WorkerError> {
         let OffloadContext { resources, programs, workers, tables } = *context;
         let is_first = std::mem::take(&mut self.is_first_update);
-        if transit_has_changed && self.transit != TransitVeth::Unavailable {
+        if transit_has_changed && !matches!(self.transit, TransitVeth::Unavailable(_)) {
             self.transit = TransitVeth::Unchecked;
         }
         let devices = self.attach_programs(context, ports);
@@ -160,9 +163,9 @@ impl FlowOffload {
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
             if needs_transit && self.transit == TransitVeth::Unchecked {
                 let index = transit::ensure_veth(context.resources, context.programs);
-                self.transit = index.map_or(TransitVeth::Unavailable, TransitVeth::Ready);
+                self.transit = index.map_or_else(TransitVeth::Unavailable, TransitVeth::Ready);
             }
-            if needs_transit && self.transit == TransitVeth::Unavailable {
+            if needs_transit && matches!(self.transit, TransitVeth::Unavailable(_)) {
                 return None;
             }
             port::attach(context, port, hook)

@@ -1,7 +1,7 @@
 //! The tc programs of flow offload. They are loaded when the first veth is created, and unloaded
 //! when heddle removes all its devices.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,11 +24,14 @@ pub struct OffloadPrograms {
     loaded: OnceCell<Result<Arc<Programs>, String>>,
     /// Whether an endpoint needs the VXLAN device.
     pub(super) has_tunnels: Cell<bool>,
+    /// Why the VXLAN device could not be opened.
+    pub(super) vxlan_error: RefCell<Option<String>>,
 }
 
 impl OffloadPrograms {
     pub(super) fn new(netns_name: String, setting: Offload) -> Self {
-        Self { netns_name, setting, loaded: OnceCell::new(), has_tunnels: Cell::new(false) }
+        let (loaded, has_tunnels, vxlan_error) = Default::default();
+        Self { netns_name, setting, loaded, has_tunnels, vxlan_error }
     }
 
     pub(super) fn netns_name(&self) -> &str {
@@ -44,8 +47,12 @@ impl OffloadPrograms {
     pub fn unavailable_reason(&self) -> Option<&str> {
         match self.setting {
             Offload::Off => Some("`host.offload` is \"off\""),
-            Offload::Auto => self.loaded.get()?.as_ref().err().map(String::as_str),
+            Offload::Auto => self.load_error(),
         }
+    }
+
+    pub(super) fn load_error(&self) -> Option<&str> {
+        self.loaded.get()?.as_ref().err().map(String::as_str)
     }
 
     /// Adopts the flows of a previous process, or removes them if offload is off.

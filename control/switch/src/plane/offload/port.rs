@@ -23,6 +23,8 @@ pub(in crate::plane) struct PortOffload {
     /// device that has the program. The device is `None` if attaching failed, or if an underlay has
     /// no VXLAN device.
     attachment: Option<(u32, Option<DeviceId>)>,
+    /// Why attaching failed.
+    pub(super) error: Option<String>,
     /// Counts offloaded packets. It is also in [`Port::counters`].
     counters: Option<Arc<PortCounters>>,
 }
@@ -31,6 +33,7 @@ impl PortOffload {
     /// Makes the next update attach the program again.
     pub(in crate::plane) fn reset(&mut self) {
         self.attachment = None;
+        self.error = None;
     }
 
     pub(in crate::plane) fn is_attached(&self) -> bool {
@@ -73,6 +76,7 @@ pub(super) fn attach(
         let result = attach_program(context, port, hook).inspect_err(|error| {
             tracing::warn!(port = port.name(), %error, "workers forward all its flows");
         });
+        port.offload.error = result.as_ref().err().map(ToString::to_string);
         port.offload.attachment = Some((open_count, result.ok().flatten()));
     }
     let id = port.id();

@@ -7,12 +7,12 @@ use netdev::netlink::{Link, Netlink};
 use super::{AttachError, DEVICE_GONE};
 use crate::plane::PortResources;
 
-/// Creates the veth or repairs it. Returns the index of its end on the host, if it is ready.
-pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> Option<u32> {
+/// Creates the veth or repairs it. Returns the index of its end on the host.
+pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> Result<u32, String> {
     let result = try_ensure_veth(resources, programs);
     let warn =
         |error: &AttachError| tracing::warn!(%error, "workers forward all flows of the host");
-    result.inspect_err(warn).ok()
+    result.inspect_err(warn).map_err(|error| error.to_string())
 }
 
 fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<u32, AttachError> {

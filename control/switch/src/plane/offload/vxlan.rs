@@ -58,6 +58,8 @@ pub(in crate::plane) fn open(
 ) -> Option<Vec<OwnedFd>> {
     let programs = resources.offload().for_tunnels();
     let result = programs.map(|programs| try_open(resources, programs, local, queues));
+    let error = result.as_ref().and_then(|result| result.as_ref().err());
+    resources.offload().vxlan_error.replace(error.map(ToString::to_string));
     let warn = |error: &AttachError| tracing::warn!(%error, "workers forward all flows of peers");
     let queues = result.and_then(|result| result.inspect_err(warn).ok());
     if queues.is_none() {

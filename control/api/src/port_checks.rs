@@ -1,0 +1,110 @@
+//! The checks of ports that `heddle status` and `heddle doctor` share: ports that wait, lack a link
+//! or drop nearly everything, and offload that could not start.
+
+use config::Device::Existing;
+use doctor::{Check, SpoofingEndpoint};
+use model::{Endpoint, Origin};
+use pipelines::drops::hints::remedy;
+use pipelines::drops::{SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND};
+use switch::Switch;
+use switch::dropping::Finding;
+use switch::plane::{Device, Owner, Port, Unoffloaded};
+
+use crate::show;
+
+pub(crate) fn all(switch: &Switch) -> impl Iterator<Item = Check> {
+    endpoints(switch).chain(drops(switch)).chain(offload(switch))
+}
+
+/// The endpoints whose devices do not work. Those in the host's namespace that heddle has not
+/// created are left to [`doctor::check_devices`].
+pub(crate) fn endpoints(switch: &Switch) -> impl Iterator<Item = Check> {
+    let model = switch.inventory.model();
+    switch.ports.iter().filter_map(move |(_, port)| {
+        let Owner::Endpoint(endpoint) = &port.owner else { return None };
+        let is_host_device = matches!(endpoint.spec.device, Existing { netns: None, .. })
+            && model.guest(port.name()).is_none();
+        let label = port.label(model);
+        // heddle's port in a Linux bridge has the bridge's name, and counts as a parent.
+        if is_host_device || label != port.name() {
+            return None;
+        }
+        check_endpoint(Check::new("endpoint", label), endpoint, port)
+    })
+}
+
+/// The ports and tunnels that drop nearly all that they receive.
+fn drops(switch: &Switch) -> impl Iterator<Item = Check> {
+    switch.dropping_ports().filter_map(move |finding| check_drops(switch, finding))
+}
+
+/// A warning for each part of flow offload that could not start.
+fn offload(switch: &Switch) -> impl Iterator<Item = Check> {
+    let failures = switch.plane.offload_failures(&switch.ports).into_iter();
+    failures.map(move |(flows, error)| {
+        let subject = match flows {
+            Unoffloaded::Host => "of the host's flows".to_owned(),
+            Unoffloaded::Peers => "of tunnels".to_owned(),
+            Unoffloaded::NewConnections => "of new connections".to_owned(),
+            Unoffloaded::Port(port) => port.label(switch.inventory.model()),
+            _ => "of all flows".to_owned(),
+        };
+        Check::new("offload", subject).warn(
+            format!("could not start, so workers forward these packets, more slowly: {error}"),
+            "remove that cause and restart heddle, or set `offload = \"off\"` in [host]",
+        )
+    })
+}
+
+fn check_endpoint(check: Check, endpoint: &Endpoint, port: &Port) -> Option<Check> {
+    let removal = match endpoint.origin {
+        Origin::File => "remove the port from the configuration file",
+        Origin::Api | Origin::Cluster => "run `heddle endpoint rm`",
+    };
+    let is_in_other_netns = matches!(endpoint.spec.device, Existing { netns: Some(_), .. });
+    match &port.device {
+        Device::Waiting { reason, netns: None, .. } => {
+            Some(check.warn(reason, format!("start its container, or {removal}")))
+        }
+        Device::Waiting { reason, .. } => {
+            Some(check.fail(reason, format!("correct its device or its settings, or {removal}")))
+        }
+        Device::Driven { link, .. } if is_in_other_netns && !link.up => {
+            Some(check.fail(format!("`{}` is down", link.name), "set it up in its namespace"))
+        }
+        Device::Driven { link, .. } if is_in_other_netns && !link.carrier => Some(
+            check.fail(format!("`{}` has no carrier", link.name), "check the link's other end"),
+        ),
+        _ => Some(check.fail(port.narrow.as_ref()?, "raise its MTU, or lower the network's `mtu`")),
+    }
+}
+
+/// It is a failure only for an endpoint of the configuration file. Elsewhere a container or another
+/// machine can cause it on a healthy host.
+fn check_drops(switch: &Switch, Finding { port, frames, cause, .. }: Finding) -> Option<Check> {
+    let model = switch.inventory.model();
+    let device = switch.ports.port(port);
+    let subject = match device {
+        Some(device) => Some(device.label(model)).filter(|label| !show::is_internal(label))?,
+        None => {
+            let peer = model.peers.values().find(|peer| peer.id == port)?;
+            format!("tunnel from {}", peer.spec.name)
+        }
+    };
+    let detail = format!(
+        "drops nearly all that it receives ({frames} frames), mostly as `{}`: {}",
+        cause.symbol,
+        cause.sentence.trim_end_matches('.')
+    );
+    let is_spoofed = matches!(cause.reason, SPOOFED_MAC | SPOOFED_IP | SPOOFED_ARP | SPOOFED_ND);
+    let spoofing = switch.spoofing.findings().find(|found| is_spoofed && found.endpoint.id == port);
+    let fix = match spoofing {
+        Some(found) => SpoofingEndpoint::from(found).fix(),
+        None => remedy(cause.reason).trim_end_matches('.').to_owned(),
+    };
+    let is_from_file = device.is_some_and(|device| {
+        matches!(&device.owner, Owner::Endpoint(endpoint) if endpoint.origin == Origin::File)
+    });
+    let check = Check::new("drops", subject);
+    Some(if is_from_file { check.fail(detail, fix) } else { check.warn(detail, fix) })
+}
