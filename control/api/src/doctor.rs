@@ -102,7 +102,10 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let bridges = doctor::check_bridge_acls(daemon.switch().inventory.model());
     let gaps = daemon.switch().confinement_gaps().into_iter();
     let gaps = gaps.map(|gap| Check::new("acl", gap.container).warn(gap.problem, gap.fix));
-    let warnings = ports.chain(underlay).chain(loops).chain(bridges).chain(gaps);
+    let model = daemon.switch().inventory.model();
+    let links = model::check::link_warnings(model, &daemon.config().sas).into_iter();
+    let links = links.map(|link| Check::new(link.kind, link.name).warn(link.problem, link.fix));
+    let warnings = ports.chain(underlay).chain(links).chain(loops).chain(bridges).chain(gaps);
     port_checks::all(daemon.switch()).chain(warnings).collect()
 }
 

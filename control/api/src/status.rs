@@ -34,13 +34,29 @@ pub struct Status {
     pub engines: Vec<String>,
     /// The networks.
     pub networks: Vec<show::networks::Network>,
-    /// The containers, guests and other endpoints of this host.
+    /// The LAN ports, and the other ports of kind `device` that have no `mac`, `address` or
+    /// `netns`.
+    #[serde(default)]
+    pub cards: Vec<CardStatus>,
+    /// The containers, guests and other endpoints of this host, without its cards.
     pub containers: Vec<ContainerStatus>,
     /// The services, without the published ports of single containers.
     pub services: Vec<ServiceStatus>,
     /// What does not work. `heddle status` adds those checks of `heddle doctor` that send no
     /// probes.
     pub problems: Vec<Check>,
+}
+
+/// One port that is a card of the host.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct CardStatus {
+    /// The port's name.
+    pub name: String,
+    /// Its network.
+    pub network: String,
+    /// The device's name.
+    pub device: String,
 }
 
 /// One endpoint.
@@ -102,6 +118,7 @@ impl Status {
             cluster: show::cluster::View::of(daemon),
             engines: engines(model),
             networks,
+            cards: cards(model, &names),
             containers: containers(model, &names, published),
             services,
             problems: Vec::new(),
@@ -159,13 +176,24 @@ fn engines(model: &Model) -> Vec<String> {
     in_use.map(|(_, engine)| engine.to_owned()).collect()
 }
 
+fn cards(model: &Model, names: &Labels) -> Vec<CardStatus> {
+    let cards = model.members().filter(|endpoint| model.is_card(endpoint));
+    let to_status = |spec: &config::Port| CardStatus {
+        name: spec.name.clone(),
+        network: names.replace(&spec.network),
+        device: spec.device.name().unwrap_or_default().to_owned(),
+    };
+    cards.map(|endpoint| to_status(&endpoint.spec)).collect()
+}
+
 fn containers(
     model: &Model,
     names: &Labels,
     mut published: PublishedPorts,
 ) -> Vec<ContainerStatus> {
     let mut containers = Vec::new();
-    for endpoint in model.members().filter(|endpoint| !show::is_internal(&endpoint.spec.name)) {
+    let endpoints = model.members().filter(|endpoint| !model.is_card(endpoint));
+    for endpoint in endpoints.filter(|endpoint| !show::is_internal(&endpoint.spec.name)) {
         let policy = model.effective_policy(endpoint);
         containers.push(ContainerStatus {
             name: Member::local(model, endpoint)

@@ -1,5 +1,6 @@
 //! The configuration file: loads it, parses the TOML and reads all tables into a [`Config`].
 
+use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Read};
 use std::path::Path as FilePath;
 use std::sync::Arc;
@@ -69,7 +70,7 @@ pub struct ConfigFile {
     pub networks: Vec<NetworkDefinition>,
     /// The guests. Their endpoints are among [`Config::ports`].
     pub guests: Vec<Guest>,
-    /// The policies of the ports that have one, by name.
+    /// The policy and `lan` of the ports that have either, by name.
     pub access: Vec<(String, Access)>,
     /// `host.cluster_dns`.
     pub has_cluster_dns: bool,
@@ -81,6 +82,8 @@ pub struct ConfigFile {
     pub busy_poll: bool,
     /// Whether the file sets `host.memory`.
     has_memory: bool,
+    /// Each network's name with each key that its table has.
+    network_keys: BTreeSet<(String, String)>,
 }
 
 keys! {
@@ -132,6 +135,7 @@ impl From<Config> for ConfigFile {
             last_drop_is_policy: false,
             busy_poll: true,
             has_memory: true,
+            network_keys: BTreeSet::new(),
         }
     }
 }
@@ -141,12 +145,7 @@ impl ConfigFile {
     /// be read. The default of `host.memory` fits this host and the calling process's cgroup.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
-        let text = read_text(path, MIN_FILE_AGE).map_err(|error| {
-            let advice = "specify a readable file with --config";
-            let found = error.to_string();
-            Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
-        })?;
-        let mut file = Self::parse(&text, &name)?;
+        let mut file = Self::parse(&load_text(path, &name)?, &name)?;
         if !file.has_memory
             && let Some(limit) = base::memory_limits::lowest()
         {
@@ -155,22 +154,33 @@ impl ConfigFile {
         Ok(file)
     }
 
+    /// Reads only `[host]` from the file at `path`, whose other tables may still be incomplete.
+    pub fn load_host(path: &FilePath) -> Result<Host, Report> {
+        let name = path.display().to_string();
+        let text = load_text(path, &name)?;
+        let root = parse_document(&text, &name)?;
+        let mut problems = Vec::new();
+        let read = |fields: &mut Fields<'_>| fields.table(RootKeys::host, Host::read);
+        let host = Fields::read(&root, Path::default(), &ROOT, &mut problems, read);
+        if problems.is_empty() {
+            return Ok(host.flatten().unwrap_or_default());
+        }
+        Err(locate_problems(&root, &text, &name, problems))
+    }
+
+    /// Whether the table of a network has `key`, even if its value is the default.
+    pub fn network_has_key(&self, network: &str, key: &str) -> bool {
+        self.network_keys.contains(&(network.to_owned(), key.to_owned()))
+    }
+
     /// Parses a configuration. `file_name` is used in error messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
-        if text.len() > MAX_FILE_BYTES {
-            let found = format!("{} bytes", text.len());
-            let expected = "at most 16 MiB";
-            return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
-        }
-        let root = parse_toml(text).map_err(|errors| {
-            let problems = errors.iter().take(MAX_PROBLEMS).map(syntax_problem);
-            Report::at(file_name, text, problems.collect())
-        })?;
-        let root = Node::from_toml(root);
+        let root = parse_document(text, file_name)?;
         let mut problems = Vec::new();
         let config = read_config(&root, &mut problems);
         if problems.is_empty() {
             let networks = table_list(&root, "network", &mut problems).iter();
+            let network_keys = networks.clone().flat_map(named_keys).collect();
             let networks = networks.zip(config.networks.clone()).map(|(node, network)| {
                 NetworkDefinition { network, routing: Routing::from_node(node) }
             });
@@ -182,7 +192,7 @@ impl ConfigFile {
             let access =
                 ports.iter().map(|node| (name_of(node).to_owned(), Access::from_node(node)));
             return Ok(Self {
-                access: access.filter(|(_, access)| access.policy.is_some()).collect(),
+                access: access.filter(|(_, access)| *access != Access::default()).collect(),
                 has_cluster_dns: host_flag(Host::read_cluster_dns).unwrap_or(false),
                 config,
                 networks: networks.collect(),
@@ -191,11 +201,42 @@ impl ConfigFile {
                 last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),
                 busy_poll: host_flag(Host::read_busy_poll).unwrap_or(true),
                 has_memory: root.get("host").is_some_and(|host| host.get("memory").is_some()),
+                network_keys,
             });
         }
-        let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
-        Err(Report::at(file_name, text, problems.into_iter().map(locate).collect()))
+        Err(locate_problems(&root, text, file_name, problems))
     }
+}
+
+fn load_text(path: &FilePath, file_name: &str) -> Result<String, Report> {
+    read_text(path, MIN_FILE_AGE).map_err(|error| {
+        let advice = "specify a readable file with --config";
+        let found = error.to_string();
+        Report::whole(file_name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
+    })
+}
+
+fn parse_document(text: &str, file_name: &str) -> Result<Node, Report> {
+    if text.len() > MAX_FILE_BYTES {
+        let found = format!("{} bytes", text.len());
+        let expected = "at most 16 MiB";
+        return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
+    }
+    parse_toml(text).map(Node::from_toml).map_err(|errors| {
+        let problems = errors.iter().take(MAX_PROBLEMS).map(syntax_problem);
+        Report::at(file_name, text, problems.collect())
+    })
+}
+
+fn locate_problems(root: &Node, text: &str, file_name: &str, problems: Vec<Problem>) -> Report {
+    let locate = |problem: Problem| (root.locate(&problem.key, problem.at_key), problem);
+    Report::at(file_name, text, problems.into_iter().map(locate).collect())
+}
+
+/// Each key of a table, after the table's name.
+fn named_keys(table: &Node) -> Vec<(String, String)> {
+    let Value::Table(entries) = &table.value else { return Vec::new() };
+    entries.iter().map(|entry| (name_of(table).to_owned(), entry.key.clone())).collect()
 }
 
 /// Reads a file once it has been unmodified for `settle_time`, or after `MAX_READ_ATTEMPTS`.

@@ -37,7 +37,9 @@ fn routings(file: &ConfigFile) -> Routings {
 
 fn warn_of_other_keys(path: &Path, file: &ConfigFile, has_network_keys: bool) {
     let mut policies = file.access.iter().filter_map(|(_, access)| access.policy.as_ref());
-    let has_port_keys = !file.guests.is_empty() || policies.any(|policy| !policy.is_basic());
+    let has_lan_port = file.access.iter().any(|(_, access)| access.is_lan);
+    let has_port_keys =
+        !file.guests.is_empty() || has_lan_port || policies.any(|policy| !policy.is_basic());
     let has_host_keys = file.has_cluster_dns
         || !file.routes_swarm_subnets
         || file.last_drop_is_policy

@@ -9,6 +9,11 @@ use switch::spoofing::Finding;
 
 use crate::Check;
 
+const DEVICE_FIX: &str = "if a LAN is behind it, add `lan = true` to the port; for a single \
+                          machine, set the port's `mac` and `address` to the machine's";
+const LAN_PORT_FIX: &str = "give that host another address, or move the network's `gateway`, \
+                            `ip_range` and VIPs to addresses that the LAN does not use";
+
 /// An endpoint that has used an address other than its own within the last hour.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
@@ -27,6 +32,12 @@ pub struct SpoofingEndpoint {
     /// does not.
     #[serde(default)]
     pub expected_mac: Option<String>,
+    /// Whether the endpoint has `kind = "device"`.
+    #[serde(default)]
+    pub is_device: bool,
+    /// Whether it has `lan = true`. A host behind it has then claimed an address of the network.
+    #[serde(default)]
+    pub is_lan_port: bool,
 }
 
 impl SpoofingEndpoint {
@@ -42,6 +53,9 @@ impl SpoofingEndpoint {
 
     /// What the operator can do about it.
     pub fn fix(&self) -> String {
+        if self.is_device {
+            return if self.is_lan_port { LAN_PORT_FIX } else { DEVICE_FIX }.to_owned();
+        }
         let Some(mac) = &self.expected_mac else { return Self::FIX.to_owned() };
         format!(
             "it sends from another MAC address than {mac}: give it that one, or set the port's `mac` to the one that it has"
@@ -51,6 +65,12 @@ impl SpoofingEndpoint {
     /// A sentence that names the container and says what was dropped.
     pub fn description(&self) -> String {
         let Self { name, container, network, addresses, packets, .. } = self;
+        if self.is_lan_port {
+            return format!(
+                "a host behind port {name} claims the address of an endpoint, a VIP or the gateway \
+                 of network {network}; packets dropped by anti-spoofing: {packets}"
+            );
+        }
         let sender = match container {
             Some(container) => format!("container {} (endpoint {name})", container.escape_debug()),
             None => format!("endpoint {name}"),
@@ -77,6 +97,8 @@ impl From<Finding> for SpoofingEndpoint {
             packets: finding.packets,
             expected_mac: (chooses_its_mac && finding.has_other_mac)
                 .then(|| finding.endpoint.mac.to_string()),
+            is_device: finding.is_device,
+            is_lan_port: finding.is_lan_port,
         }
     }
 }

@@ -51,15 +51,20 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Loads the identity from the state directory, or creates it. Only the process that has the
-    /// directory's [store](model::store) open may call this.
+    /// Loads the identity from the state directory, or creates it. Concurrent callers get the same
+    /// one.
     /// A damaged or exposed file is never replaced, because peers have pinned its fingerprint.
     pub fn open(directory: &Path) -> Result<Self, Error> {
         let path = directory.join(FILE_NAME);
         let file_error = |source| Error::File { path: path.clone(), source };
         match fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_private(directory, FILE_NAME, &generate_pem()?).map_err(file_error)?;
+                // The lock on the directory lasts until its descriptor is closed.
+                let lock = fs::File::open(directory).map_err(file_error)?;
+                lock.lock().map_err(file_error)?;
+                if !path.try_exists().map_err(file_error)? {
+                    write_private(directory, FILE_NAME, &generate_pem()?).map_err(file_error)?;
+                }
             }
             metadata => {
                 let mode = metadata.map_err(file_error)?.permissions().mode() & 0o777;

@@ -1,5 +1,7 @@
 //! `heddle check`: validates a configuration file and prints a summary of what it would create.
 
+mod lans;
+mod links;
 mod warnings;
 
 use std::collections::HashMap;
@@ -18,8 +20,10 @@ use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
+pub use lans::file_warnings;
+pub use links::link_warnings;
 pub use warnings::{
-    bridge_acl_warnings, obsolete_warnings, policy_warnings, rule_warnings, unknown_names,
+    Warning, bridge_acl_warnings, obsolete_warnings, policy_warnings, rule_warnings, unknown_names,
     unknown_subjects, unresolved_references,
 };
 
@@ -41,10 +45,14 @@ pub struct Summary {
 ///
 /// All errors in the file, or else all planning errors, such as an exhausted subnet.
 pub fn check(path: &Path) -> Result<Summary, Report> {
+    check_file(&ConfigFile::load(path)?, path)
+}
+
+/// Like [`check`], for a file that has been read from `path`.
+pub fn check_file(file: &ConfigFile, path: &Path) -> Result<Summary, Report> {
     let file_name = path.display().to_string();
-    let file = ConfigFile::load(path)?;
-    let (mut desired, mut skipped) = Desired::of_file(&file, &[], &Default::default(), None);
-    let config = file.config;
+    let (mut desired, mut skipped) = Desired::of_file(file, &[], &Default::default(), None);
+    let config = file.config.clone();
     desired.add_host_links(&config.outside, &mut skipped);
     let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
     let plan = Inventory::default().plan_with_link(&desired, &link, Duration::ZERO);
@@ -90,7 +98,7 @@ impl fmt::Display for Summary {
         }
         for network in config.networks.iter().filter_map(|n| model.networks.get(&n.name)) {
             writeln!(f)?;
-            write_network(f, network)?;
+            write_network(f, model, network)?;
             let network = &network.spec;
             let endpoints = endpoints.get(&*network.name).into_iter().flatten();
             endpoints.into_iter().try_for_each(|endpoint| write_endpoint(f, model, endpoint))?;
@@ -100,7 +108,7 @@ impl fmt::Display for Summary {
         }
         let mut warnings = [obsolete_warnings(model), unresolved_references(model)].concat();
         warnings.extend(bridge_acl_warnings(model).map(|(_, warning)| warning));
-        warnings.iter().try_for_each(|warning| writeln!(f, "\n{warning}"))
+        warnings.iter().try_for_each(|warning| writeln!(f, "\nwarning: {warning}"))
     }
 }
 
@@ -217,7 +225,11 @@ fn vlan_ranges(vids: &[Vid]) -> String {
     ranges.collect::<Vec<_>>().join(", ")
 }
 
-fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
+fn write_network(
+    f: &mut fmt::Formatter<'_>,
+    model: &Model,
+    network: &crate::Network,
+) -> fmt::Result {
     let vni = network.vni;
     let network = &network.spec;
     let overlay = network.overlay.zip(vni);
@@ -254,7 +266,8 @@ fn write_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::R
     }
     let ageing = network.ageing;
     let limit = network.mac_limit;
-    writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
+    let ports = if model.has_lan_port(&network.name) { "port without a LAN" } else { "port" };
+    writeln!(f, "  learns   up to {limit} MAC addresses per {ports}, ageing time {ageing}")
 }
 
 fn describe_attachment(network: &Network) -> String {
@@ -285,8 +298,12 @@ fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint
     spec.device.netns().map_or(Ok(()), |netns| write!(f, " in {netns}"))?;
     let io = spec.device.io().filter(|io| *io != Io::Auto);
     io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
+    if model.is_lan_port(&spec.name) {
+        write!(f, ", to a LAN")?;
+    }
     match model.guest(&spec.name).filter(|guest| guest.is_standby) {
         Some(guest) => write!(f, ", standby for mac {}", guest.mac)?,
+        None if model.is_lan_port(&spec.name) && spec.mac.is_none() => {}
         None => write!(f, ", mac {}", endpoint.mac)?,
     }
     for net in &endpoint.addresses {

@@ -228,10 +228,12 @@ fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Chang
 }
 
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {
-    let has_same_routing = old.routing(&new.spec.name) == next.routing(&new.spec.name);
-    match old.networks.get(&new.spec.name).filter(|old| old.id == new.id) {
+    let name = &new.spec.name;
+    let forwards_alike = old.routing(name) == next.routing(name)
+        && old.has_lan_port(name) == next.has_lan_port(name);
+    match old.networks.get(name).filter(|old| old.id == new.id) {
         None => Some(Change::NetworkAdded(new.clone())),
-        Some(old) if old == new && has_same_routing => None,
+        Some(old) if old == new && forwards_alike => None,
         Some(old) => Some(Change::NetworkChanged { old: old.clone(), new: new.clone() }),
     }
 }

@@ -13,6 +13,7 @@
 //! | `network`, `endpoint`, `guest`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
 //! | `address_index`, `selector_index`, `service_index` | lookups between services and their backends |
 //! | [`access`] | policies, and the containers that their rules select |
+//! | `lan` | the ports with a LAN behind them |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
 //! | `desired` | the file's objects merged with those created at run time |
@@ -38,6 +39,7 @@ mod guest;
 mod id_table;
 mod ids;
 pub mod ipam;
+mod lan;
 mod network;
 mod overlay;
 mod plan;
@@ -116,6 +118,8 @@ pub struct Model {
     /// The later keys of each network that has any. They are not in `networks`, whose type is
     /// released.
     routings: Map<String, Routing>,
+    /// The names of the networks that have a LAN port.
+    lan_networks: Map<String, ()>,
     /// The peers whose backends get no new connections from this host, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
 }

@@ -62,11 +62,22 @@ pub(super) enum Command {
     },
     /// Validate a configuration file and print a summary of it.
     ///
-    /// Each error is reported with its line, the value found and the value expected.
+    /// Each error is reported with its line, the value found and the value expected. Warnings name
+    /// settings that are unlikely to work, and do not change the exit code.
     Check {
         /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
         config: PathBuf,
+    },
+    /// Print this host's fingerprint, which its encrypted peers need.
+    ///
+    /// The daemon need not run. If the host has no identity yet, this creates it in the state
+    /// directory, where the daemon finds it.
+    Fingerprint {
+        /// The configuration file, of which only `host.state` is used. Default:
+        /// /etc/heddle/heddle.toml, if it exists.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
     },
     /// Check this host and the paths to its peers, and print a fix for each problem.
     ///

@@ -1,17 +1,37 @@
-//! `heddle check`: returns a configuration's summary, or the errors in it and in its key files.
+//! `heddle check`: returns a configuration's summary and warnings, or the errors in it and in its
+//! key files.
 
 use std::path::Path;
 
+use config::{Config, ConfigFile};
+use keys::identity::{self, Identity};
+use model::check::{Warning, check_file, file_warnings};
 use switch::sa::static_keys::StaticSa;
 
 use super::Failure;
 
-pub(super) fn check(path: &Path) -> Result<model::check::Summary, Failure> {
-    let summary = model::check::check(path)?;
+pub(super) fn check(path: &Path) -> Result<String, Failure> {
+    let file = ConfigFile::load(path)?;
+    let summary = check_file(&file, path)?;
     let mut errors = summary.config.mistakes();
     let keys = StaticSa::load(&summary.config, switch::worker_count(&summary.config));
     errors.extend(keys.err().map(|error| error.to_string()));
-    if errors.is_empty() { Ok(summary) } else { Err(Failure::wrong(errors.join("\nerror: "))) }
+    if !errors.is_empty() {
+        return Err(Failure::wrong(errors.join("\nerror: ")));
+    }
+    let mut warnings = file_warnings(&file, &summary.model);
+    warnings.extend(own_fingerprint(&file.config));
+    Ok(warnings.iter().fold(summary.to_string(), |text, warning| text + &format!("\n{warning}\n")))
+}
+
+/// Finds a peer that has this host's fingerprint. It creates no identity.
+fn own_fingerprint(config: &Config) -> Option<Warning> {
+    let state =
+        Some(&config.host.state).filter(|state| state.join(identity::FILE_NAME).exists())?;
+    let own = Identity::open(state).ok()?.fingerprint();
+    let peer = config.peers.iter().find(|peer| peer.fingerprint == Some(own))?;
+    let fix = "use the one that `heddle fingerprint` prints on that host";
+    Some(Warning::new("peer", &peer.name, "its `fingerprint` is this host's own", fix))
 }
 
 #[cfg(test)]

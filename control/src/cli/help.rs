@@ -10,7 +10,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     ("See connections, and restrict them", &["observe", "policy"]),
     ("Find a problem", &["explain", "show", "top", "trace", "capture", "replay"]),
-    ("Run the daemon", &["run", "check", "reload", "upgrade", "stop", "migrate-networks"]),
+    (
+        "Run the daemon",
+        &["run", "check", "fingerprint", "reload", "upgrade", "stop", "migrate-networks"],
+    ),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
     ("Develop and package", &["perf", "schema", "completions", "man"]),
 ];

@@ -9,6 +9,7 @@ mod contracts;
 mod control;
 mod doctor;
 mod explain;
+mod fingerprint;
 mod generate;
 mod guest;
 mod help;
@@ -125,6 +126,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Setup(options) => setup::run(&options),
         Command::Status { json } => status::run(&connect()?, json),
         Command::Check { config } => print(check::check(&config)?),
+        Command::Fingerprint { config } => fingerprint::run(config.as_deref()),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),

@@ -159,6 +159,9 @@ pub(super) struct EndpointKeys {
     /// The device name in the namespace. Default for a tap or veth: eth0; for a guest: hdv-NAME.
     #[arg(long)]
     device: Option<String>,
+    /// A LAN is behind this port of kind device: its hosts use their own addresses.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    lan: Option<bool>,
     /// A static address such as 10.0.9.65/24; repeatable. Default: allocated automatically.
     #[arg(long)]
     address: Vec<String>,

@@ -33,6 +33,7 @@ pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
     let sections = [
         host(&status),
         networks(&status),
+        cards(&status),
         containers(&status),
         services(&status),
         problems(&status),
@@ -80,14 +81,25 @@ fn networks(status: &Status) -> String {
         ];
         let flags = flags.into_iter().filter_map(|(is_set, word)| is_set.then_some(word));
         let subnets = network.subnets.iter().map(|subnet| &subnet.prefix);
+        let containers = status.containers.iter().filter(|row| row.network == network.name);
         [
             network.name.clone(),
             Vec::from_iter(flags).join(", "),
             list(subnets),
-            network.endpoints.to_string(),
+            containers.count().to_string(),
         ]
     });
     section(columns, rows, "networks")
+}
+
+fn cards(status: &Status) -> String {
+    let columns = ["card", "network", "device"].map(|heading| (heading, Left));
+    let rows = status.cards.iter();
+    section(
+        columns,
+        rows.map(|row| [&row.name, &row.network, &row.device].map(String::clone)),
+        "ports",
+    )
 }
 
 fn containers(status: &Status) -> String {

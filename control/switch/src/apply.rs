@@ -176,7 +176,10 @@ impl Switch {
                 self.ports.put_endpoint(&self.plane, &self.alias_prefix, model, new)?;
                 // Not at an arrival: the flush is deferred, and would remove the addresses of the
                 // guest's first frames.
-                if old.mac != new.mac && model.is_standby(&new.spec.name) {
+                let name = &new.spec.name;
+                let loses_lan =
+                    self.inventory.model().is_lan_port(name) && !model.is_lan_port(name);
+                if old.mac != new.mac && model.is_standby(name) || loses_lan {
                     self.plane.mac_table.schedule_flush(new.id);
                 }
             }

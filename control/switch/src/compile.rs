@@ -225,18 +225,17 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
     if !network.spec.is_on_lan() {
         row.ageing = to_seconds(network.spec.ageing);
     }
-    snooping::put_snooping(row, network);
+    snooping::put_snooping(row, model, network);
     if let Some(overlay) = &network.spec.overlay {
         row.unknown_neighbor = Some(match overlay.unknown_neighbor {
             UnknownNeighbor::Flood => Unknown::Flood,
             UnknownNeighbor::Drop => Unknown::Drop,
         });
-        row.guarded = network.spec.anti_spoof;
+        row.guarded = model.has_only_known_macs(network);
         tables.vnis.insert(network.vni, network.id);
     }
-    let is_learning = model.routing(&network.spec.name).learns_from_static_peers();
     *tables.ports.row_mut(network.host.index()) = Port {
-        bars: Bars::NONE.with(Features::TUNNEL_LEARNING, is_learning),
+        bars: features::of_network(model, network),
         role: Role::Host(network.id),
         generation: network.host_generation,
         mtu: network.spec.mtu,
@@ -367,6 +366,7 @@ fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint:
         Port { policy, ..port_row(network, endpoint) }
     };
     features::mark_guest(&mut row, model, endpoint);
+    features::mark_lan(&mut row, model, network, endpoint);
     set_port(tables, endpoint.id, row);
 }
 
@@ -389,10 +389,12 @@ fn change_network(
     if old.vni != network.vni {
         overlay::remove_vni(tables, old);
     }
+    let is_guarded = |tables: &Tables| tables.segment(network.id).is_some_and(|row| row.guarded);
+    let was_guarded = is_guarded(tables);
     put_network(tables, model, network);
     let peer_settings =
-        |network: &Network| (network.vni, network.spec.is_encrypted(), overlay::mac_limit(network));
-    if peer_settings(old) != peer_settings(network) {
+        |network: &Network| (network.vni, network.spec.is_encrypted(), network.spec.mac_limit);
+    if peer_settings(old) != peer_settings(network) || was_guarded != is_guarded(tables) {
         for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
             overlay::put_peer(tables, model, paths, peer);
         }

@@ -66,7 +66,7 @@ fn has_next_hop(tables: &Tables, peer: PortId) -> bool {
 }
 
 fn snooped_networks(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
-    let networks = model.networks.values().filter(|network| network.spec.multicast_snooping);
+    let networks = model.networks.values().filter(|network| model.snoops_multicast(network));
     let mut networks: BTreeMap<_, _> = networks
         .map(|network| (network.id, SnoopedNetwork { host: network.host, ports: BTreeMap::new() }))
         .collect();

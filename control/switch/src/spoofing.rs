@@ -36,6 +36,10 @@ pub struct Finding {
     pub packets: u64,
     /// Whether most of those had another source MAC address.
     pub has_other_mac: bool,
+    /// Whether the endpoint has `kind = "device"`.
+    pub is_device: bool,
+    /// Whether it is a LAN port. A host behind it has then claimed an address of the network.
+    pub is_lan_port: bool,
 }
 
 #[derive(Debug)]
@@ -49,6 +53,8 @@ struct Record {
     /// When the port's drops last indicated that the endpoint uses an address which is not its own.
     last_detection: Option<Tick>,
     is_reported: bool,
+    is_device: bool,
+    is_lan_port: bool,
 }
 
 /// The anti-spoofing counters of a port.
@@ -92,11 +98,18 @@ impl Spoofing {
             }
             let is_same_endpoint = |old: &Record| old.endpoint.generation == endpoint.generation;
             let old_record = old_records.remove(id).filter(is_same_endpoint);
+            let is_known = old_record.is_some();
             let mut record = old_record.unwrap_or_else(|| Record::new(endpoint));
             record.endpoint = Arc::clone(endpoint);
             record.update(drops, elapsed_secs, now);
             let network = model.networks.get(&endpoint.spec.network);
-            if !network.is_some_and(|network| network.spec.anti_spoof) {
+            record.is_device = model.is_device_port(endpoint);
+            let is_lan_port = model.is_lan_port(&endpoint.spec.name);
+            let was_lan_port = std::mem::replace(&mut record.is_lan_port, is_lan_port);
+            // The earlier drops of a port that has become a LAN port had another cause.
+            if is_known && is_lan_port != was_lan_port
+                || !network.is_some_and(|network| network.spec.anti_spoof)
+            {
                 record.last_detection = None;
             }
             self.records.insert(*id, record);
@@ -108,7 +121,16 @@ impl Record {
     fn new(endpoint: &Arc<Endpoint>) -> Self {
         let (container_name, drops, bucket_secs, last_detection, is_reported) = Default::default();
         let endpoint = Arc::clone(endpoint);
-        Self { endpoint, container_name, drops, bucket_secs, last_detection, is_reported }
+        Self {
+            endpoint,
+            container_name,
+            drops,
+            bucket_secs,
+            last_detection,
+            is_reported,
+            is_device: false,
+            is_lan_port: false,
+        }
     }
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
@@ -132,6 +154,8 @@ impl Record {
             container: Arc::clone(&self.container_name),
             packets: self.drops.total(),
             has_other_mac: self.drops.spoofed_macs > self.drops.total() / 2,
+            is_device: self.is_device,
+            is_lan_port: self.is_lan_port,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Anti-spoofing and storm control for frames that endpoints send.
+//! Anti-spoofing and storm control for frames that endpoints and LANs send.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::ControlFlow::Continue;
@@ -6,7 +6,7 @@ use std::ops::ControlFlow::Continue;
 use dataplane::ids::GROUP_BIT;
 use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Step, Trace};
-use dataplane::wire::{arp, icmpv6, ipv4, ipv6, mld, protocol, udp};
+use dataplane::wire::{arp, icmpv6, ipv4, ipv6, mld, protocol, udp, vlan};
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -14,7 +14,9 @@ use crate::drops::drop;
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{layer3, layer4, split_header};
 use crate::packet::parse::MacAddresses;
-use crate::tables::{Identity, Port, Tables};
+use crate::tables::fdb::Key;
+use crate::tables::maps::Neighbor;
+use crate::tables::{Features, Identity, Port, Tables};
 use crate::{bridge, drops};
 
 /// Drops a packet with a source address that is not the endpoint's own (in Ethernet, IP, ARP or
@@ -50,6 +52,66 @@ pub fn storm_control(state: &WorkerState, port: &Port) -> Step {
     match &port.storm {
         Some(storm) if !storm.admits(state.now) => drop(drops::STORM),
         _ => Continue(()),
+    }
+}
+
+/// Drops an ARP or neighbour discovery message by which a host on a LAN claims the address of an
+/// endpoint or the gateway. IP sources are not checked, since a router on the LAN may forward an
+/// endpoint's packets back into the network.
+#[inline(always)]
+pub(crate) fn check_lan_claim(
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &Packet,
+) -> Step {
+    let is_arp = packet.layers.kind == Kind::Arp;
+    if (is_arp || packet.layers.protocol == protocol::ICMPV6)
+        && claims_protected_address(tables, from, addresses.source, packet)
+    {
+        return drop(if is_arp { drops::SPOOFED_ARP } else { drops::SPOOFED_ND });
+    }
+    Continue(())
+}
+
+/// A frame from the owner's own MAC address is left to MAC learning, which reports it as misplaced.
+#[inline(never)]
+fn claims_protected_address(
+    tables: &Tables,
+    from: &Origin<'_>,
+    source: u64,
+    packet: &Packet,
+) -> bool {
+    let is_protected =
+        from.host.is_some_and(|host| tables.port(host.port).bars.has(Features::PROTECTS_ADDRESSES));
+    let Some(address) = claimed_address(packet).filter(|_| is_protected) else { return false };
+    if from.gateway.is_some_and(|gateway| gateway.owns(address)) {
+        return source != from.gateway_mac;
+    }
+    let owner_mac =
+        tables.neighbors.find(Neighbor { segment: from.segment, address: address.into() });
+    let owner_key =
+        owner_mac.filter(|mac| mac.to_u64() != source).and_then(|mac| Key::new(from.segment, mac));
+    owner_key.and_then(|key| tables.stations.find(key)).is_some_and(|port| port != from.id)
+}
+
+/// The address whose neighbour entry a message updates. One in another VLAN claims none.
+fn claimed_address(packet: &Packet) -> Option<IpAddr> {
+    if vlan::Tag::outermost(packet.data()).is_some_and(|tag| tag.vid() != 0) {
+        return None;
+    }
+    if packet.layers.kind == Kind::Arp {
+        return Some(layer3::<arp::Packet>(packet)?.0.sender().into());
+    }
+    let (header, body) = layer4::<icmpv6::Header>(packet)?;
+    match (packet.layers.kind, header.kind) {
+        (Kind::Ipv6, icmpv6::NEIGHBOR_SOLICITATION) => {
+            Some(layer3::<ipv6::Header>(packet)?.0.source().into())
+        }
+        (Kind::Ipv6, icmpv6::NEIGHBOR_ADVERTISEMENT) => {
+            Some(split_header::<icmpv6::Neighbor>(body)?.0.target().into())
+        }
+        _ => None,
     }
 }
 

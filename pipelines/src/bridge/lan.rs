@@ -6,7 +6,7 @@ use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{List, Step, Verdict};
 
-use super::{guest, multicast};
+use super::{anti_spoof, guest, multicast};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
@@ -38,6 +38,7 @@ pub(super) fn receive(
     if addresses.destination == BRIDGE_GROUP.to_u64() && has_other_card(tables, from) {
         return Break(Verdict::Flood(from.segment, List::ALL));
     }
+    anti_spoof::check_lan_claim(tables, from, addresses, packet)?;
     guest::punt_dhcp_reply(state, tables, from, addresses, packet)
 }
 

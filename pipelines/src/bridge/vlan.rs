@@ -13,7 +13,8 @@
 //! customer tag of priority zero.
 //!
 //! So an endpoint's port admits only untagged and priority-tagged frames (802.1Q-2018, 6.9), except
-//! that it carries tags of other VLANs transparently, as a provider bridge does.
+//! that it carries tags of other VLANs transparently, as a provider bridge does. A LAN port of a
+//! network without subnets and parent also keeps priority tags, as a Linux bridge does.
 
 use std::ops::ControlFlow::Continue;
 
@@ -29,6 +30,7 @@ use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse;
+use crate::tables::Features;
 use crate::tables::trunk::{Tagging, Trunk};
 
 /// The VLAN ingress step of an endpoint. Removes a priority tag, and treats other tags as payload.
@@ -47,6 +49,7 @@ fn accept_tagged<T: Trace>(
 ) -> Step {
     parse::complete(packet)?;
     match vlan::Tag::outermost(packet.data()).map_or(0, vlan::Tag::vid) {
+        0 if from.port.bars.has(Features::KEEPS_PRIORITY_TAG) => Continue(()),
         0 => untag::<T>(state, from.segment, packet),
         number if from.port.vlan.is_some_and(|vid| vid.number() == number) => drop(drops::OWN_VLAN),
         _ => Continue(()),

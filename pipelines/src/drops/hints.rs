@@ -31,7 +31,7 @@ pub fn remedy(reason: Reason) -> &'static str {
         MALFORMED => "The sender must send valid headers, with at most two VLAN tags.",
         GROUP_SOURCE => "The sender must use its own MAC address.",
         SPOOFED_MAC => {
-            "Set the endpoint's `mac` to the address that it sends from. If it needs several, set `anti_spoof = false` on its network."
+            "If a LAN is behind the port, set `lan = true` on it. Otherwise set the endpoint's `mac` to the address that it sends from, or for several `anti_spoof = false` on its network."
         }
         SPOOFED_IP => {
             "Send from an address that `heddle show ports` lists for the endpoint, or set `anti_spoof = false` on its network."

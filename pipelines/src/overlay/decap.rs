@@ -11,7 +11,7 @@ use dataplane::pipeline::{Step, Trace};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{arp, ipv4, ipv6, partial};
 
-use crate::bridge::{lan, multicast};
+use crate::bridge::{anti_spoof, lan, multicast};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::drop;
@@ -225,6 +225,7 @@ fn check_other_source<T: Trace>(
     let is_reserved = addresses.source == from.gateway_mac
         || [published::RELAY_MAC, multicast::SNOOPING_MAC].contains(&key.mac());
     if owner_port.is_none() && !is_reserved && bridge::learns_on(tables, from, from.port) {
+        anti_spoof::check_lan_claim(tables, from, addresses, packet)?;
         return bridge::learn_source::<T>(state, tables, from, key);
     }
     if !is_endpoint {

@@ -30,6 +30,11 @@ impl Features {
     /// On the port of a network's host stack: access rules identify the clients of the network's
     /// published ports by their addresses.
     pub const IDENTIFIES_CLIENTS: Self = Self(1 << 9);
+    /// On the port of a network's host stack: the hosts of its LANs must not claim the addresses of
+    /// its endpoints and its gateway.
+    pub const PROTECTS_ADDRESSES: Self = Self(1 << 14);
+    /// A priority tag is payload, as other VLAN tags are.
+    pub const KEEPS_PRIORITY_TAG: Self = Self(1 << 15);
 
     /// The union of two sets.
     #[must_use]

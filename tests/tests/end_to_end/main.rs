@@ -61,6 +61,7 @@ mod ipvlan;
 mod kinds;
 mod kubernetes;
 mod lab;
+mod lan_ports;
 mod large_host;
 mod lifecycle;
 mod limits;

@@ -231,7 +231,14 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn reject_key(&mut self, key: &str, context: &str, valid_context: &str, advice: &str) {
+    /// Like [`Self::forbid`] for one key, with other advice than to remove it.
+    pub(crate) fn reject_key(
+        &mut self,
+        key: &str,
+        context: &str,
+        valid_context: &str,
+        advice: &str,
+    ) {
         if self.has(key) {
             let found = format!("`{key}` {context}");
             let expected = format!("`{key}` only {valid_context}");

@@ -123,10 +123,10 @@ keys! {
     mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto", json: mtu_or_auto(network);
     /// Ageing time of learned MAC addresses.
     ageing: Interval = AGEING_FORMAT, default: "300s", json: network.ageing.to_string();
-    /// Maximum number of learned MAC addresses per port.
+    /// Maximum number of learned MAC addresses per port. Parents and LAN ports have no limit.
     mac_limit: u32 = integer!(1, 1_000_000), default: 1024, json: network.mac_limit;
     /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
-    /// group. Always false with a parent.
+    /// group. Always false with a parent or a LAN port.
     multicast_snooping: bool = BOOLEAN, default: true, json: network.multicast_snooping;
     /// VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated
     /// automatically by default.
@@ -139,12 +139,12 @@ keys! {
     encrypted: bool = BOOLEAN, default: false,
         json: network.overlay.map(|overlay| overlay.encrypted);
     /// Static peers of an overlay that can have endpoints for which there is no `[[remote]]`:
-    /// guests that [migrate](../guide/guests.md#migration) between them, and those found by
-    /// `learning`.
+    /// guests that [migrate](../guide/guests.md#migration) between them, those found by
+    /// `learning`, and the hosts of a [linked LAN](overlays.md#linking-two-lans).
     peers: String = list(&NAME);
 
     /// [Learn MAC addresses](overlays.md#learning) from an overlay's static peers. It needs
-    /// `anti_spoof = false`.
+    /// `anti_spoof = false`. An overlay with a LAN port learns without either.
     learning: bool = BOOLEAN, default: false;
 
     /// DNS settings.

@@ -17,8 +17,13 @@ use crate::device::Io;
 use crate::document::Fields;
 use crate::document::report::{Kind, Problem};
 
-const PARENT_KEYS: [&str; 8] =
-    ["parent", "vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"];
+/// The keys that describe a parent, other than `parent` itself.
+const PARENT_KEYS: [&str; 7] =
+    ["vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"];
+
+const OVERLAY_PARENT_ADVICE: &str = "to connect a LAN, remove `parent` and add a [[port]] of this \
+    network with kind = \"device\", that `device` and `lan = true`; the device that reaches the \
+    peers belongs in [underlay]";
 
 /// The name under which the VLAN networks without a `parent` share their VLANs. No device can have
 /// it.
@@ -77,7 +82,9 @@ impl Parent {
         let (device, lan) = match driver {
             Driver::Overlay => {
                 let where_allowed = "for drivers that attach a network to a parent device";
-                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", where_allowed);
+                let context = "with driver = \"overlay\"";
+                fields.reject_key("parent", context, where_allowed, OVERLAY_PARENT_ADVICE);
+                fields.forbid(&PARENT_KEYS, context, where_allowed);
                 return None;
             }
             Driver::Bridge if fields.has("bridge") => return Self::read_linux_bridge(fields),

@@ -1,4 +1,4 @@
-//! What access control knows of an endpoint: its policy, and the container that has it.
+//! What access control knows of an endpoint: its policy, and the container or LAN behind it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::keys::POLICY_KEYS;
+use super::keys::{POLICY_KEYS, PortKeys};
 use super::selectors::{ApiKeys, ENDPOINT};
 use crate::container::is_engine_name;
 use crate::document::values::{ADDRESS, BOOLEAN, UNICAST_MAC, parse_string};
@@ -25,6 +25,8 @@ pub struct Access {
     pub container: Option<Arc<Container>>,
     /// `cluster_dns`.
     pub has_cluster_dns: bool,
+    /// `lan`: the hosts behind it use addresses that heddle does not know.
+    pub is_lan: bool,
 }
 
 /// A container as its engine describes it, for one of its endpoints.
@@ -94,16 +96,16 @@ impl Access {
         let read = |fields: &mut Fields<'_>| {
             let policy = Policy::read(fields, POLICY_KEYS);
             let policy = (policy != Policy::default()).then(|| Arc::new(policy));
-            Self { policy, ..Self::read_api_keys(fields) }
+            Self { policy, is_lan: fields.get(PortKeys::lan), ..Self::read_api_keys(fields) }
         };
         Fields::read(node, Path::default(), &ENDPOINT, &mut Vec::new(), read).unwrap_or_default()
     }
 
     pub(crate) fn read_api_keys(fields: &mut Fields<'_>) -> Self {
         Self {
-            policy: None,
             container: fields.table(ApiKeys::container, Container::read).map(Arc::new),
             has_cluster_dns: fields.get(ApiKeys::cluster_dns),
+            ..Self::default()
         }
     }
 
@@ -117,6 +119,11 @@ impl Access {
         }
         if self.has_cluster_dns {
             json["cluster_dns"] = json!(true);
+        }
+        if self.is_lan {
+            json["lan"] = json!(true);
+            // A port's JSON omits `allocate = true`, which is not the default with `lan`.
+            json["allocate"] = json!(json["allocate"] != false);
         }
     }
 }

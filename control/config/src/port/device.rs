@@ -73,6 +73,9 @@ impl Device {
         if kind != DeviceKind::Guest {
             fields.forbid(&GUEST_KEYS, &with_kind, "for kind = \"guest\"");
         }
+        if kind != DeviceKind::Existing {
+            fields.forbid(&["lan"], &with_kind, "for kind = \"device\"");
+        }
         Some(match kind {
             DeviceKind::Guest => {
                 fields.forbid(&["netns", "io"], &with_kind, "for kind = \"veth\" or \"device\"");

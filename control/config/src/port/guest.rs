@@ -211,6 +211,7 @@ mod tests {
         for (keys, key) in [
             (json!({ "movable": true }), "address"),
             (json!({ "netns": "a" }), "netns"),
+            (json!({ "lan": true }), "lan"),
             (json!({ "standby": true, "movable": false, "allocate": false }), "movable"),
             (json!({ "kind": "memory", "queues": 2 }), "queues"),
         ] {

@@ -48,10 +48,14 @@ keys! {
     /// Name of the device in that namespace. Required for the kinds device and handover. A guest's
     /// TAP is named `hdv-NAME` by default.
     device: String = DEVICE_NAME, default: "eth0", json: port.device.name();
+    /// [A LAN is behind this port](vlans.md#lan-ports) of kind device. As on a Linux bridge, its
+    /// hosts use their own addresses, and their MAC addresses are learned.
+    lan: bool = BOOLEAN, default: false;
     /// The endpoint's IP addresses. One is allocated for each IP version that is not listed, except
     /// on a handover port that lists any address.
     address: Address = list(&PORT_ADDRESS), default: [], json: text::strings(&port.addresses);
-    /// Allocate addresses at all. Without, the endpoint has only those in `address`.
+    /// Allocate addresses at all. Without, the endpoint has only those in `address`. Defaults to
+    /// false with `lan`.
     allocate: bool = BOOLEAN, default: true, json: (!port.allocate).then_some(false);
     /// Assign the listed addresses even while they are quarantined after release; for callers with
     /// their own IPAM. Defaults to true for a handover port.

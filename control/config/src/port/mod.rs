@@ -85,9 +85,12 @@ impl Port {
         let name = fields.explicit(Keys::name);
         let device = Device::read(fields, name.as_deref().unwrap_or_default());
         let is_handover = device.as_ref().is_some_and(Device::is_an_engines);
+        let is_lan = fields.get(Keys::lan);
         let mut port = Self {
             addresses: fields.list(Keys::address),
-            allocate: fields.get(Keys::allocate),
+            allocate: fields
+                .explicit(Keys::allocate)
+                .unwrap_or(Keys::allocate.default() && !is_lan),
             reuse: fields.explicit(Keys::reuse).unwrap_or(Keys::reuse.default() || is_handover),
             mac: fields.explicit(Keys::mac),
             aliases: fields.list(Keys::aliases),

@@ -157,6 +157,12 @@ fn static_sas_are_validated_and_required_in_both_directions() {
 }
 
 #[test]
+fn parent_in_an_overlay_is_refused_with_the_port_to_write() {
+    let report = parse(&overlay("", "parent = \"eth1\"", REMOTE)).unwrap_err();
+    assert!(report.problems[0].advice.contains("`lan = true`"), "{report}");
+}
+
+#[test]
 fn driver_specific_keys_are_rejected_with_other_drivers() {
     for line in ["parent = \"eth1\"", "vlan = 10", "trunk = [1]", "native = 1", "io = \"af_xdp\""] {
         let key = format!("network[0].{}", line.split(' ').next().unwrap());

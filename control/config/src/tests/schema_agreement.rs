@@ -126,6 +126,13 @@ allocate = false
 limits  = { rate = "1Gbps", burst = "1MiB", egress = { rate = "67kpps", burst = "64KiB" } }
 
 [[port]]
+network = "bare"
+name    = "card"
+kind    = "device"
+device  = "eth2"
+lan     = false
+
+[[port]]
 network = "web"
 name    = "vm"
 kind    = "guest"

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::read_dual_stack_addresses;
+use super::sa::Direction;
 use crate::document::values::{self, NAME, UNDERLAY_ADDRESS};
 use crate::document::{Fields, Format, keys, list};
 use crate::schema::shape::Shape;
@@ -50,8 +51,8 @@ keys! {
     /// version.
     address: IpAddr = list(&UNDERLAY_ADDRESS), required: "its address on the underlay",
         json: peer.other.map_or(json!(peer.address), |other| json!([peer.address, other]));
-    /// Fingerprint of the peer's certificate, as `heddle show keys` prints it on the peer. Required
-    /// for [encrypted networks](encryption.md).
+    /// Fingerprint of the peer's certificate, as `heddle fingerprint` prints it on the peer.
+    /// Required for [encrypted networks](encryption.md).
     fingerprint: Fingerprint = FINGERPRINT, json: peer.fingerprint;
 }
 
@@ -65,6 +66,15 @@ const FINGERPRINT: Format<Fingerprint> = Format::new(
 );
 
 impl Peer {
+    /// Whether it can get keys for an encrypted network, given the directions in which it has a
+    /// static SA. A peer with static SAs does not negotiate keys, so it needs one in each.
+    pub fn has_keys(&self, has_sa: impl Fn(Direction) -> bool) -> bool {
+        match (has_sa(Direction::In), has_sa(Direction::Out)) {
+            (false, false) => self.fingerprint.is_some(),
+            (inbound, outbound) => inbound && outbound,
+        }
+    }
+
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let name = fields.explicit(PeerKeys::name);
         let [address, other] = read_dual_stack_addresses(fields, PeerKeys::address);

@@ -76,22 +76,17 @@ impl TunnelIndex {
         problems
     }
 
-    /// For an encrypted network, checks that the peer has a fingerprint or static SAs. A peer with
-    /// static SAs does not negotiate keys, so it needs an SA in each direction.
+    /// For an encrypted network, checks that the peer has a fingerprint or static SAs.
     pub(crate) fn check_peer_has_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
         let peer_spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
         let has_sa = |direction| self.sas.iter().any(|sa| (sa.0, &*sa.1) == (direction, peer));
-        let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
-            (false, false) => peer_spec.fingerprint.is_some(),
-            (inbound, outbound) => inbound && outbound,
-        };
-        (!can_encrypt).then(|| {
+        (!peer_spec.has_keys(has_sa)).then(|| {
             let found = format!("`{peer}`, which has no keys");
             let expected = format!(
                 "a peer with a fingerprint, or with `[[sa]]` tables for both directions: network `{}` is encrypted",
                 network.name
             );
-            let advice = "add the `fingerprint` that `heddle show keys` prints on that peer";
+            let advice = "add the `fingerprint` that `heddle fingerprint` prints on that peer";
             conflict("peer", found, expected).with_advice(advice)
         })
     }

@@ -2,6 +2,7 @@
 //! because the object may be created later.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use config::Rule;
 use config::container::is_label;
@@ -11,6 +12,39 @@ use dataplane::ids::SegmentId;
 
 use crate::access::Member;
 use crate::{Endpoint, Model, Service};
+
+/// A valid setting that is unlikely to work.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Warning {
+    /// The kind of the object that has to change: `network`, `port`, `peer` or `service`.
+    pub kind: &'static str,
+    /// The object's name.
+    pub name: String,
+    /// What does not work.
+    pub problem: String,
+    /// What to write instead.
+    pub fix: String,
+}
+
+impl Warning {
+    /// A warning about the object of this kind and name.
+    pub fn new(
+        kind: &'static str,
+        name: &str,
+        problem: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self { kind, name: name.to_owned(), problem: problem.into(), fix: fix.into() }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, name, problem, fix } = self;
+        write!(f, "warning: {kind} {name}: {problem}\n  fix: {fix}")
+    }
+}
 
 /// One warning for each configured key that no longer has any effect.
 pub fn obsolete_warnings(model: &Model) -> Vec<String> {

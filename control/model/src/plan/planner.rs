@@ -167,8 +167,12 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn plan_access(&mut self, desired: &Desired) {
+        let model = &mut self.next.model;
         for (endpoint, access) in &desired.access {
-            self.next.model.access_index.set(endpoint, access.clone());
+            model.access_index.set(endpoint, access.clone());
+            if let Some(port) = model.endpoints.get(endpoint).filter(|_| access.is_lan) {
+                model.lan_networks.insert(port.spec.network.clone(), ());
+            }
         }
     }
 

@@ -35,6 +35,7 @@ impl Inventory {
             // endpoint that had to use a fallback.
             _ if self.has_fallback_mac => None,
             _ if self.affects_selected_backends(step) => None,
+            Step::Endpoint { old: Some(old), .. } if self.model.is_lan_port(&old.name) => None,
             Step::Remote { old, new } => planner.plan_remote_step(old.as_ref(), new.as_ref()),
             Step::Endpoint { old: None, new: Some(new) } => planner.add_endpoint(new),
             Step::Endpoint { old: Some(old), new: None } => planner.remove_endpoint(old),
@@ -70,7 +71,11 @@ impl Plan {
         match step {
             Step::Endpoint { new: Some(spec), .. } => {
                 let old_access = model.access().get(&spec.name).cloned();
-                model.access_index.set(&spec.name, config::Access::from_json(body));
+                let access = config::Access::from_json(body);
+                if access.is_lan {
+                    return None;
+                }
+                model.access_index.set(&spec.name, access);
                 if self.changes.is_empty() && model.access().get(&spec.name) != old_access.as_ref()
                 {
                     let new = Arc::clone(model.endpoints.get(&spec.name)?);

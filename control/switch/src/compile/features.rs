@@ -1,11 +1,35 @@
-//! Compiles the [`Features`] of endpoints: those of guests, and those that follow from the state of
-//! a link.
+//! Compiles the [`Features`] of networks, guests and LAN ports, and those that follow from the
+//! state of a link.
 
-use model::{Endpoint, Model};
+use model::{Endpoint, Model, Network};
 use pipelines::tables::fdb::Key;
-use pipelines::tables::{Features, Port, Role, Tables};
+use pipelines::tables::{Bars, Features, Port, Role, Tables};
 
+use super::{LAN_MESSAGE_SHARES, snooping};
 use crate::adjacency::{LinkState, LinkStates};
+
+/// The features of a whole network, which the port of its host stack has.
+pub(super) fn of_network(model: &Model, network: &Network) -> Bars {
+    let name = &network.spec.name;
+    let has_lan = model.has_lan_port(name);
+    Bars::NONE
+        .with(Features::TUNNEL_LEARNING, has_lan || model.routing(name).learns_from_static_peers())
+        .with(Features::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
+}
+
+/// Completes the row of a LAN port, which learns and limits messages as a parent does.
+pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoint: &Endpoint) {
+    if !model.is_lan_port(&endpoint.spec.name) {
+        return;
+    }
+    // The gateway, NAT and a parent's native VLAN need untagged frames.
+    let only_bridges = network.spec.subnets.is_empty() && network.spec.parent.is_none();
+    row.bars = row.bars.with(Features::CARD, true).with(Features::KEEPS_PRIORITY_TAG, only_bridges);
+    row.identity = None;
+    row.learns = true;
+    row.mac_limit = u32::MAX;
+    row.messages = Some(snooping::message_limiter(LAN_MESSAGE_SHARES));
+}
 
 /// Completes the row of a guest's endpoint.
 pub(super) fn mark_guest(row: &mut Port, model: &Model, endpoint: &Endpoint) {
@@ -27,7 +51,8 @@ pub(crate) fn mark_links(tables: &mut Tables, model: &Model, states: &LinkStates
         if let Some(endpoint) = model.endpoints.get(name)
             && tables.port(endpoint.id).role != Role::Vacant
         {
-            mark_link(tables, endpoint, *state);
+            let is_card = state.is_card || model.is_lan_port(name);
+            mark_link(tables, endpoint, LinkState { is_card, ..*state });
         }
     }
 }

@@ -124,7 +124,9 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         generation: peer.generation,
         mtu: Mtu::new(mtu.checked_sub(tunnel_header_bytes)?)?,
         bars: Bars::PEER.with(Features::TUNNEL_LEARNING, is_member),
-        mac_limit: with_endpoints.map(|network| mac_limit(network)).fold(0, u32::saturating_add),
+        mac_limit: with_endpoints
+            .map(|network| mac_limit(model, network))
+            .fold(0, u32::saturating_add),
         storm: Some(Arc::new(RateLimiter::new(MAX_BUM_RATE))),
         messages: message_limit,
         ..Port::default()
@@ -132,8 +134,8 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
 }
 
 /// What a network adds to the number of MAC addresses that are learned from each of its peers.
-pub(super) fn mac_limit(network: &Network) -> u32 {
-    if network.spec.anti_spoof { 0 } else { network.spec.mac_limit }
+fn mac_limit(model: &Model, network: &Network) -> u32 {
+    if model.has_only_known_macs(network) { 0 } else { network.spec.mac_limit }
 }
 
 /// The overlay MTU towards a peer, limited by the underlay device and by the discovered path MTU.

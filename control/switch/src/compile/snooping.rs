@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use dataplane::ids::PortId;
-use model::Network;
+use model::{Model, Network};
 use pipelines::tables::groups::Snooping;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
@@ -24,9 +24,9 @@ pub(super) fn message_limiter(networks: usize) -> Arc<RateLimiter> {
 }
 
 /// Writes a segment's multicast snooping state. Ports that receive all groups continue to do so.
-pub(super) fn put_snooping(row: &mut Segment, network: &Network) {
+pub(super) fn put_snooping(row: &mut Segment, model: &Model, network: &Network) {
     let old_snooping = row.snooping.take();
-    row.snooping = network.spec.multicast_snooping.then(|| {
+    row.snooping = model.snoops_multicast(network).then(|| {
         let kept_snooping = old_snooping.filter(|old_snooping| old_snooping.host == network.host);
         kept_snooping.unwrap_or_else(|| {
             Arc::new(Snooping { host: network.host, open: row.members.to_vec() })

@@ -90,7 +90,7 @@ fn heddle_members(model: &Model, device: &str) -> Members {
         if network.spec.isolated || parent.kind != ParentKind::Macvlan {
             continue;
         }
-        members.has_learned |= !network.spec.anti_spoof;
+        members.has_learned |= !model.has_only_known_macs(network);
         members.endpoints.push(network.gateway_mac);
         for endpoint in model.endpoints_of(&network.spec.name) {
             match model.guest(&endpoint.spec.name) {

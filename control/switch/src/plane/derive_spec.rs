@@ -173,7 +173,7 @@ fn parent_macs(device: &str, model: &Model) -> MacSet {
         let Some(parent) = network.spec.parent.as_ref().filter(|p| p.device == device) else {
             continue;
         };
-        if parent.is_trunk() || !network.spec.anti_spoof {
+        if parent.is_trunk() || !model.has_only_known_macs(network) {
             return None;
         }
         macs.insert(network.gateway_mac);

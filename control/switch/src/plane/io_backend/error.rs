@@ -39,8 +39,8 @@ pub enum IoBackendError {
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     #[error(
-        "`{0}` has a trunk network or one with anti_spoof = false, which allows any MAC \
-         address, and is shared with the host: AF_XDP cannot separate their frames"
+        "`{0}` has a trunk network or one with anti_spoof = false or a LAN port, which allows \
+         any MAC address, and is shared with the host: AF_XDP cannot separate their frames"
     )]
     AnyMac(String),
     /// A port of kind `device` is on a stacked device, so AF_XDP would have to take all frames of

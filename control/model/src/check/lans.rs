@@ -1,0 +1,137 @@
+//! Warnings about cards, and about networks that have a LAN port.
+
+use config::service::BackendTarget;
+use config::{ConfigFile, Io, ParentKind, Subnet};
+
+use super::{Warning, links};
+use crate::{Endpoint, Model, Network};
+
+/// The warnings about a file's cards, links and VIPs. `model` is the file's plan.
+pub fn file_warnings(file: &ConfigFile, model: &Model) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for endpoint in model.members().filter(|endpoint| model.is_card(endpoint)) {
+        warnings.extend(missing_lan_key(model, endpoint));
+        warnings.extend(address_without_mac(endpoint));
+    }
+    for network in model.networks.values().filter(|network| model.has_lan_port(&network.spec.name))
+    {
+        warnings.extend(unreachable_lan(model, network));
+        warnings.extend(ignored_snooping(file, network));
+        for subnet in &network.spec.subnets {
+            warnings.extend(default_gateway(file, network, subnet));
+            warnings.extend(missing_range(model, network, subnet));
+        }
+        warnings.extend(lan_backends(model, network));
+    }
+    warnings.extend(links::link_warnings(model, &file.config.sas));
+    warnings.extend(links::default_warnings(model));
+    warnings
+}
+
+fn missing_lan_key(model: &Model, card: &Endpoint) -> Option<Warning> {
+    let config::Port { name, network, device, .. } = &card.spec;
+    let mut mirrors = model.endpoints.values().filter_map(|other| other.spec.mirror.as_ref());
+    if model.is_lan_port(name) || mirrors.any(|mirror| mirror.port == *name) {
+        return None;
+    }
+    let spec = &model.networks.get(network)?.spec;
+    let learns = model.has_lan_port(network) || model.routing(network).learns_from_static_peers();
+    let problem = if spec.anti_spoof {
+        let device = device.name()?;
+        format!("frames from {device} are dropped as spoofed, unless they are from {}", card.mac)
+    } else if spec.overlay.is_some() && !learns && !model.peers.is_empty() {
+        "frames from the LANs of its peers are dropped as spoofed".to_owned()
+    } else {
+        return None;
+    };
+    let fix =
+        "if a LAN is behind it, add `lan = true` to the port; for a single machine, add its `mac`";
+    Some(Warning::new("port", name, problem, fix))
+}
+
+fn address_without_mac(card: &Endpoint) -> Option<Warning> {
+    let address = card.spec.addresses.first().filter(|_| card.spec.mac.is_none())?;
+    let problem = format!(
+        "{address} stands for a host on its LAN, whose MAC address is unknown; \
+         the card does not get it"
+    );
+    let fix = "remove `address`, or add that host's `mac`";
+    Some(Warning::new("port", &card.spec.name, problem, fix))
+}
+
+fn unreachable_lan(model: &Model, network: &Network) -> Option<Warning> {
+    let spec = &network.spec;
+    let parent = spec.parent.as_ref();
+    let uplink = parent.and_then(|parent| model.uplinks.get(&parent.device));
+    let (problem, fix) = if spec.isolated {
+        ("its LAN reaches no other port", "remove `isolated`")
+    } else if parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
+        ("its parent passes no frames for the hosts behind its LAN port", "remove `ipvlan`")
+    } else if uplink.is_some_and(|uplink| uplink.io == Io::AfXdp) {
+        (
+            "its parent cannot use AF_XDP, since any MAC address may be behind a LAN port",
+            "remove `io` from the parent's networks",
+        )
+    } else {
+        return None;
+    };
+    Some(Warning::new("network", &spec.name, problem, fix))
+}
+
+fn ignored_snooping(file: &ConfigFile, network: &Network) -> Option<Warning> {
+    let name = &network.spec.name;
+    let problem = "multicast is flooded, since it has a LAN port";
+    (network.spec.multicast_snooping && file.network_has_key(name, "multicast_snooping"))
+        .then(|| Warning::new("network", name, problem, "remove `multicast_snooping`"))
+}
+
+fn default_gateway(file: &ConfigFile, network: &Network, subnet: &Subnet) -> Option<Warning> {
+    let name = &network.spec.name;
+    let key = if subnet.is_v4() { "gateway" } else { "gateway6" };
+    let address = subnet.gateway.filter(|_| !file.network_has_key(name, key))?;
+    let problem = format!("heddle takes {address} on the LAN, which is often the router's address");
+    let fix = format!(
+        "add `{key} = \"ADDRESS\"` with a free address, \
+         or `no_gateway = [\"{}\"]` if there is no VIP",
+        subnet.prefix
+    );
+    Some(Warning::new("network", name, problem, fix))
+}
+
+fn missing_range(model: &Model, network: &Network, subnet: &Subnet) -> Option<Warning> {
+    let name = &network.spec.name;
+    let of_endpoints = model.endpoints_of(name).flat_map(|endpoint| {
+        let addresses = endpoint.addresses.iter().map(|net| net.addr());
+        addresses.filter(|ip| endpoint.spec.addresses.iter().all(|explicit| explicit.ip != *ip))
+    });
+    let services = model.services_of(network.id).filter(|service| service.spec.is_allocated());
+    let mut automatic = of_endpoints.chain(services.flat_map(|service| service.vips.clone()));
+    let address =
+        automatic.find(|ip| subnet.range == subnet.prefix && subnet.prefix.contains(ip))?;
+    let problem = format!("heddle allocates {address}, which a host on the LAN may have");
+    let fix = format!(
+        "add `ip_range = \"PREFIX\"` with a part of {} that the LAN does not use",
+        subnet.prefix
+    );
+    Some(Warning::new("network", name, problem, fix))
+}
+
+fn lan_backends(model: &Model, network: &Network) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for service in model.services_of(network.id) {
+        for backend in &service.spec.backends {
+            if let BackendTarget::Endpoint(name) = &backend.place
+                && model.is_lan_port(name)
+                && model.endpoints.get(name).is_some_and(|port| port.addresses.is_empty())
+            {
+                let problem = format!("its backend `{name}` is a LAN port, which has no address");
+                let fix = "list the endpoints that run the servers";
+                warnings.push(Warning::new("service", &service.spec.name, problem, fix));
+            }
+        }
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests;

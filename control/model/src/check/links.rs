@@ -1,0 +1,104 @@
+//! Warnings about overlays between static peers.
+
+use config::{Fingerprint, Sa, UnknownNeighbor};
+use dataplane::ids::Mtu;
+
+use super::Warning;
+use crate::{Model, Network, Origin, Peer};
+
+/// One warning for each reason why an overlay passes nothing to or from a peer. `sas` are the
+/// static SAs.
+pub fn link_warnings(model: &Model, sas: &[Sa]) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for network in overlays(model) {
+        warnings
+            .extend(peers_of(model, network).filter_map(|peer| missing_keys(network, peer, sas)));
+        warnings.extend(missing_peers(model, network));
+        warnings.extend(dropped_neighbors(model, network));
+    }
+    warnings
+}
+
+/// Warnings about the defaults of overlays that work only under conditions outside the file.
+pub(super) fn default_warnings(model: &Model) -> impl Iterator<Item = Warning> {
+    overlays(model).flat_map(|network| {
+        allocated_vni(model, network).into_iter().chain(small_mtu(model, network))
+    })
+}
+
+fn overlays(model: &Model) -> impl Iterator<Item = &Network> {
+    model.networks.values().map(|network| &**network).filter(|network| network.vni.is_some())
+}
+
+fn peers_of<'m>(model: &'m Model, network: &Network) -> impl Iterator<Item = &'m Peer> {
+    model.peers.values().map(|peer| &**peer).filter(|peer| peer.segments.contains(&network.id))
+}
+
+fn missing_keys(network: &Network, peer: &Peer, sas: &[Sa]) -> Option<Warning> {
+    let name = &peer.spec.name;
+    let has_sa = |direction| sas.iter().any(|sa| sa.peer == *name && sa.direction == direction);
+    let has_static_sa = sas.iter().any(|sa| sa.peer == *name);
+    let is_placeholder = !has_static_sa && peer.spec.fingerprint == Some(Fingerprint([0; 32]));
+    if !network.spec.is_encrypted() || peer.spec.has_keys(has_sa) && !is_placeholder {
+        return None;
+    }
+    let problem =
+        format!("it has no keys, so the encrypted network {} does not reach it", network.spec.name);
+    let fix = if has_static_sa {
+        "add an [[sa]] for the other direction"
+    } else {
+        "set `fingerprint = \"sha256:...\"`, as `heddle fingerprint` prints it on that host"
+    };
+    Some(Warning::new("peer", name, problem, fix))
+}
+
+/// The peers of a cluster join a network by themselves, so only those of the file are proposed.
+fn missing_peers(model: &Model, network: &Network) -> Option<Warning> {
+    let name = &network.spec.name;
+    let learns = model.has_lan_port(name) || model.routing(name).learns_from_static_peers();
+    if !learns || peers_of(model, network).next().is_some() {
+        return None;
+    }
+    let in_file = model.peers.values().filter(|peer| peer.origin == Origin::File);
+    let candidates = Vec::from_iter(in_file.map(|peer| &peer.spec.name));
+    let fix = match (candidates.is_empty(), model.peers.is_empty()) {
+        (false, _) => format!("set `peers = {candidates:?}` in the network"),
+        (true, true) => "add a [[peer]], and list its name in the network's `peers`".to_owned(),
+        (true, false) => return None,
+    };
+    Some(Warning::new("network", name, "it has no peer, so its frames stay on this host", fix))
+}
+
+fn dropped_neighbors(model: &Model, network: &Network) -> Option<Warning> {
+    let name = &network.spec.name;
+    let drops = network.spec.overlay?.unknown_neighbor == UnknownNeighbor::Drop;
+    let problem = "ARP and neighbour discovery for the hosts of its LAN are dropped";
+    (drops && model.has_lan_port(name))
+        .then(|| Warning::new("network", name, problem, "remove `unknown_neighbor`"))
+}
+
+fn allocated_vni(model: &Model, network: &Network) -> Option<Warning> {
+    let vni = network.vni.filter(|_| peers_of(model, network).next().is_some())?;
+    network.spec.overlay?.vni.is_none().then(|| {
+        let problem = "each host allocates its VNI, and its peers may get another";
+        let fix = format!("add `vni = {vni}` to the network on every host");
+        Warning::new("network", &network.spec.name, problem, fix)
+    })
+}
+
+/// An explicit `mtu` shows that the limit is known.
+fn small_mtu(model: &Model, network: &Network) -> Option<Warning> {
+    let config::Network { name, mtu, overlay, .. } = &network.spec;
+    if !model.has_lan_port(name) || !(*overlay)?.derives_mtu || *mtu >= Mtu::ETHERNET {
+        return None;
+    }
+    let problem = format!(
+        "its MTU of {mtu} is below a LAN's usual 1500; TCP adapts, \
+         but other packets above {mtu} bytes are dropped"
+    );
+    let fix = format!(
+        "give the LAN's hosts that MTU and add `mtu = {mtu}` to the network, \
+         or raise the underlay's MTU"
+    );
+    Some(Warning::new("network", name, problem, fix))
+}
