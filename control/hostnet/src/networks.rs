@@ -1,8 +1,8 @@
 //! The desired state of the networks' own devices, and the targets of published ports behind them.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use config::Routing;
+use config::{Firewall, Routing};
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
@@ -114,6 +114,42 @@ impl HostSetup {
     /// The DNAT target of a new connection to a local address.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         self.forward(protocol, to)?.dnat_target(to)
+    }
+
+    /// The source and the target of the proxy's connection for a `client` of a local address.
+    /// `None` if the proxy does not serve it.
+    pub fn proxy_connection(
+        &self,
+        protocol: u8,
+        client: IpAddr,
+        to: SocketAddr,
+    ) -> Option<(IpAddr, SocketAddr)> {
+        let forward @ Forward { publication, sockets, .. } =
+            self.forward(protocol, to).filter(|forward| self.is_proxied(forward, client, to))?;
+        let prefers_v4 = publication.address.is_some_and(|address| address.is_ipv4());
+        let target = *sockets.iter().min_by_key(|socket| socket.is_ipv4() != prefers_v4)?;
+        let mut gateways = self.on_link().flat_map(NetworkDevice::assigned_gateways);
+        if let Some(gateway) = gateways.find(|gateway| gateway.contains(&target.ip())) {
+            return Some((gateway.addr(), forward.at_offset(target, to)?));
+        }
+        let placeholder = publication.targets.iter().find(|ip| ip.is_ipv4() == target.is_ipv4())?;
+        Some((self.transit(target.is_ipv4())?.client, SocketAddr::new(*placeholder, to.port())))
+    }
+
+    /// Whether the rules let a client pass to the proxy's socket.
+    fn is_proxied(&self, forward: &Forward, client: IpAddr, to: SocketAddr) -> bool {
+        let device = self.device_of(client);
+        let is_internal = device.is_some_and(|device| device.is_internal)
+            || self.subnets.iter().any(|net| net.is_internal && net.prefix.contains(&client));
+        let is_hairpin = device.is_some_and(|device| {
+            device.is_bridge && forward.sockets.iter().any(|target| device.contains(target.ip()))
+        });
+        let skips_dnat = !forward.has_dnat(to.is_ipv4())
+            || to.ip() == Ipv6Addr::LOCALHOST
+            || matches!(client, IpAddr::V6(client) if client.is_unicast_link_local())
+            || is_hairpin;
+        to.ip().is_loopback() == client.is_loopback()
+            && (self.firewall == Firewall::Off || skips_dnat && !is_internal)
     }
 
     /// The published port that matches a local address and port.

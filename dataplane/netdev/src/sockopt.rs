@@ -54,6 +54,21 @@ pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
     sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)
 }
 
+/// Sets the IP options of an IPv4 socket's packets. An unknown type needs `CAP_NET_RAW`.
+pub fn set_ipv4_options<const N: usize>(socket: impl AsFd, options: &[u8; N]) -> Result<(), Errno> {
+    // SAFETY: the value is plain bytes.
+    unsafe { set(socket, libc::IPPROTO_IP, libc::IP_OPTIONS, options) }
+}
+
+/// Sets the hop-by-hop header of an IPv6 socket's packets (RFC 3542, 8). It needs `CAP_NET_RAW`.
+pub fn set_hop_by_hop_header<const N: usize>(
+    socket: impl AsFd,
+    header: &[u8; N],
+) -> Result<(), Errno> {
+    // SAFETY: the value is plain bytes.
+    unsafe { set(socket, libc::IPPROTO_IPV6, libc::IPV6_HOPOPTS, header) }
+}
+
 /// Restricts a raw ICMP or ICMPv6 socket to these message types (`linux/icmp.h`, `linux/icmpv6.h`).
 /// ICMP types from 32 on cannot be filtered.
 pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> Result<(), Errno> {

@@ -8,6 +8,7 @@ use dataplane::pipeline::Trace;
 use crate::context::state::WorkerState;
 use crate::nat::client_snat;
 use crate::observe::trace::TraceEvent;
+use crate::packet::address::Socket;
 use crate::packet::rewrite::Ends;
 use crate::tables::Tables;
 use crate::tables::connection_log::{Event, Judgement, LogWriter};
@@ -32,6 +33,8 @@ pub(super) struct Tuple {
     pub(super) direction: Direction,
     pub(super) protocol: u8,
     pub(super) ends: Ends,
+    /// The [proxy's client](super::proxied), if the flow has one.
+    pub(super) client: Option<Socket>,
 }
 
 impl Tuple {
@@ -183,13 +186,16 @@ impl<'t> Acls<'t> {
         });
     }
 
-    /// The ends of a flow, with a published port's client in place of the gateway that heddle has
-    /// translated it to. Basic ACLs see the gateway.
+    /// The ends of a flow, with a published port's client in place of the proxy, or of the gateway
+    /// that heddle has translated it to. Basic ACLs see that gateway.
     fn real_ends(
         self,
         state: &WorkerState,
-        &Tuple { port, direction, protocol, ends }: &Tuple,
+        &Tuple { port, direction, protocol, ends, client }: &Tuple,
     ) -> Ends {
+        if let Some(source) = client {
+            return Ends { source, ..ends };
+        }
         if direction == Direction::Sent
             || !self.binding().is_some_and(|binding| binding.is_published)
         {

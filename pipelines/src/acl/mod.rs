@@ -11,6 +11,7 @@
 mod evaluate;
 mod fixed;
 mod flow_kind;
+mod proxied;
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow::{Break, Continue};
@@ -27,6 +28,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
+use crate::packet::proxy_option::ProxyOption;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{
     Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Table, Target, probe,
@@ -145,8 +147,11 @@ fn check_packet<T: Trace>(
 ) -> Step {
     let is_permitted = match FlowKind::of(packet) {
         FlowKind::Flow { protocol, ends, flags } => {
-            let headers = Tuple { port, direction, protocol, ends };
-            track_flow::<T>(state, acls, &headers, flags, packet.data().len() as u64)
+            let mut headers = Tuple { port, direction, protocol, ends, client: None };
+            let may_name_client =
+                direction == Direction::Received && ProxyOption::may_be_in(packet);
+            (!may_name_client || proxied::identify(state, acls.tables, &mut headers, packet))
+                && track_flow::<T>(state, acls, &headers, flags, packet.data().len() as u64)
         }
         _ if acls.mode() != Mode::Enforce => true,
         FlowKind::LinkControl if acls.is_strict() && leaves_link(acls.tables, port, packet) => {
@@ -158,7 +163,8 @@ fn check_packet<T: Trace>(
         FlowKind::HiddenPorts => false,
         FlowKind::NonIp => acls.judge::<T>(state, &Flow::foreign(direction), 0).allows,
         FlowKind::IcmpError(protocol, ends) => {
-            let quoted = Tuple { port, direction: direction.opposite(), protocol, ends };
+            let quoted =
+                Tuple { port, direction: direction.opposite(), protocol, ends, client: None };
             is_tracked_allowed::<T>(state, acls, &quoted)
         }
     };
@@ -182,7 +188,8 @@ fn is_tracked_allowed<T: Trace>(state: &mut WorkerState, acls: Acls<'_>, packet:
     else {
         return false;
     };
-    let opening = packet.first_of_flow(is_original);
+    let client = proxied::client_of(&entry.connection);
+    let opening = Tuple { client, ..packet.first_of_flow(is_original) };
     let stamp = entry.connection.station;
     acls.is_current(stamp, opening.direction)
         || acls.judge_flow::<T>(state, &opening, Some(stamp)).allows
@@ -197,7 +204,7 @@ fn track_flow<T: Trace>(
     flags: u8,
     bytes: u64,
 ) -> bool {
-    let Tuple { port, direction, protocol, ends } = *packet;
+    let Tuple { port, direction, protocol, ends, .. } = *packet;
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let bytes = if probe::is_probing() { 0 } else { bytes };
     let (is_original, earlier_stamp) = match find_flow(state, port, protocol, &ends) {
@@ -217,6 +224,16 @@ fn track_flow<T: Trace>(
         // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's
         // hit counter.
         entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => return false,
+        // A connection that is older than the rules waits for its initiator's next segment, if that
+        // may name a proxy's client.
+        Some((entry, false))
+            if entry.connection.station == UNEVALUATED
+                && direction == Direction::Sent
+                && !is_syn
+                && proxied::may_be_proxied(acls.tables, port, ends.destination.address) =>
+        {
+            return true;
+        }
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied
         // flow stays tracked, so that a reply is not taken for a new flow.
         Some((entry, is_original)) if !is_syn => (is_original, Some(entry.connection.station)),
@@ -224,13 +241,16 @@ fn track_flow<T: Trace>(
         // address.
         None if direction == Direction::Sent && acls.is_strict() => (true, None),
         // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower
-        // port is the server.
-        None if protocol == protocol::TCP && !is_syn => {
+        // port is the server, unless the segment is from a proxy.
+        None if protocol == protocol::TCP && !is_syn && packet.client.is_none() => {
             (ends.source.port >= ends.destination.port, None)
         }
         _ => (true, None),
     };
-    let opening = packet.first_of_flow(is_original);
+    let mut opening = packet.first_of_flow(is_original);
+    if earlier_stamp.is_some() && opening.client.is_none() {
+        opening.client = proxied::tracked_client(state, packet);
+    }
     let judgement = acls.judge_flow::<T>(state, &opening, earlier_stamp);
     if !judgement.allows && acls.mode() == Mode::Enforce {
         acls.log(state, &opening, judgement, None, false);
@@ -240,7 +260,7 @@ fn track_flow<T: Trace>(
         state,
         acls.tables,
         packet,
-        is_original,
+        (&opening, is_original),
         flags,
         acls.stamp(opening.direction, judgement.domain),
     );
@@ -257,19 +277,19 @@ fn track_flow<T: Trace>(
     true
 }
 
-/// Tracks the flow of a packet that has passed the rules.
+/// Tracks the flow of a packet that has passed the rules. `opening` is the flow's first packet.
 #[inline(always)]
 fn store_flow(
     state: &WorkerState,
     tables: &Tables,
     packet: &Tuple,
-    is_original: bool,
+    (opening, is_original): (&Tuple, bool),
     flags: u8,
     stamp: MacAddr,
 ) {
     let Tuple { port, protocol, ends, .. } = *packet;
     if let Some((entry, was_original)) = find_flow(state, port, protocol, &ends) {
-        if was_original == is_original {
+        if was_original == is_original && proxied::client_of(&entry.connection) == opening.client {
             entry.set_mac(stamp);
             entry.update(Event::of(flags, is_original), state.tick);
             return;
@@ -278,7 +298,8 @@ fn store_flow(
     }
     if tables.has_acl_flow_quota(port) {
         // If the table is full or busy, the flow's next packet is evaluated again.
-        let connection = flow_entry(port, protocol, &packet.first_of_flow(is_original).ends, stamp);
+        let mut connection = flow_entry(port, protocol, &opening.ends, stamp);
+        connection.backend = opening.client.unwrap_or(connection.backend);
         let inserted = state.flows.insert(&connection, state.tick);
         state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
     }

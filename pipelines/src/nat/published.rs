@@ -38,6 +38,7 @@ use crate::packet::address::is_routable;
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
+use crate::packet::proxy_option::ProxyOption;
 use crate::packet::rewrite::{Ends, rewrite};
 use crate::tables::conntrack::{Connection, Event, Lookup, Target};
 use crate::tables::fdb::Key;
@@ -97,6 +98,7 @@ pub(crate) fn load_balance<T: Trace>(
     let segment_row = tables.segment(segment);
     if !is_routable(client.address.into())
         || claims_endpoint(tables, from, Neighbor { segment, address: client.address })
+        || claims_proxy(published, from, packet)
     {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     }
@@ -152,6 +154,15 @@ fn claims_endpoint(tables: &Tables, from: &Origin<'_>, client: Neighbor) -> bool
         tables.port(host.port).bars.has(crate::tables::Features::IDENTIFIES_CLIENTS)
     }) && !from.port.bars.is_host_port()
         && tables.neighbors.find(client).is_some()
+}
+
+/// Whether a backend's rules would take an external client's packet for one of the proxy. From the
+/// underlay it bypasses the kernel, which would lower its hop limit.
+#[inline(always)]
+fn claims_proxy(published: &Published, from: &Origin<'_>, packet: &Packet) -> bool {
+    ProxyOption::may_be_in(packet)
+        && from.id == published.underlay
+        && ProxyOption::of(packet).is_some()
 }
 
 /// The network of a connection to a published port. A connection never changes its network: if the

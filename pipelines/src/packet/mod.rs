@@ -8,4 +8,5 @@ pub mod headers;
 pub mod icmp_error;
 pub mod outer;
 pub mod parse;
+pub mod proxy_option;
 pub mod rewrite;

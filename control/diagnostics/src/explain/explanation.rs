@@ -105,6 +105,13 @@ impl Explanation {
         Self { note: Some(note.to_owned()), text, ..self }
     }
 
+    /// Continues with the packet that the proxy sends for this one.
+    pub(super) fn followed_by(self, next: Self) -> Self {
+        let steps_text = self.text.rsplit_once("\nresult: ").map_or("", |(steps, _)| steps);
+        let text = format!("{steps_text}\n{}", next.text);
+        Self { steps: [self.steps, next.steps].concat(), text, ..next }
+    }
+
     fn to_text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
         let port_list = self.to.join(", ");
         let outcome = match verdict {

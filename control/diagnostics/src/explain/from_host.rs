@@ -1,5 +1,5 @@
-//! Simulates flows that reach heddle through the host's kernel: DNATed connections to published
-//! ports, and traffic of host processes.
+//! Simulates flows that reach heddle through the host's kernel: DNATed and proxied connections to
+//! published ports, and traffic of host processes.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -11,11 +11,12 @@ use dataplane::wire::protocol;
 use hostnet::{HostSetup, firewall};
 use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
+use pipelines::packet::proxy_option::ProxyOption;
 
 use super::host_kernel::KernelVerdict;
 use super::ingress::{IngressFrame, RequestError, build_packet, socket_addresses};
-use super::packet::build_frame;
-use super::request::{Host, Packet, Protocol, Question};
+use super::packet::{build_frame, with_proxy_option};
+use super::request::{Flow, Host, Packet, Protocol, Question};
 
 /// The devices, routes and NAT rules that heddle has configured in the host's kernel.
 pub(super) struct HostKernel<'a> {
@@ -41,11 +42,12 @@ impl HostKernel<'_> {
             return Ok(None);
         }
         let [client, service] = socket_addresses(flow, [*source, *destination])?;
-        let protocol = match flow.protocol {
-            Protocol::Tcp => protocol::TCP,
-            Protocol::Udp => protocol::UDP,
-            Protocol::Sctp | Protocol::Icmp => 0,
-        };
+        let protocol = published_protocol(flow);
+        if let Some(input) = self.build_proxy_frame(flow, [client, service], is_syn) {
+            let flow = firewall_flow(protocol, [client, service]);
+            let verdict = self.is_live.then(|| KernelVerdict::for_proxy(&flow, &self.setup.device));
+            return Ok(Some((input, verdict)));
+        }
         let dnat_to = self.dnat_target(protocol, service);
         let to = dnat_to.unwrap_or(service);
         let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
@@ -60,10 +62,7 @@ impl HostKernel<'_> {
         let is_forwarded =
             dnat_to.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
         let verdict = is_forwarded.then(|| {
-            let source = client.ip();
-            let destination = to.ip();
-            let ports = Some((client.port(), to.port()));
-            let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
+            let flow = firewall_flow(protocol, [client, to]);
             KernelVerdict::for_inbound(&flow, [&self.setup.device, device], service.ip())
         });
         let frame = build_frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
@@ -71,6 +70,46 @@ impl HostKernel<'_> {
             IngressFrame { port: port.id, frame, sockets: Some([client, to]), note },
             verdict,
         )))
+    }
+
+    /// The frame that the proxy sends for an endpoint's packet that heddle has passed to the
+    /// kernel. Without a running daemon, only the gateways are known as the host's addresses.
+    pub(super) fn proxy_frame_for_endpoint(
+        &self,
+        flow: &Flow,
+        sockets @ [_, service]: [SocketAddr; 2],
+    ) -> Option<IngressFrame> {
+        let mut subnets = self.model.networks.values().flat_map(|network| &network.spec.subnets);
+        let is_known = self.is_live || subnets.any(|subnet| subnet.gateway == Some(service.ip()));
+        self.build_proxy_frame(flow, sockets, true).filter(|_| is_known)
+    }
+
+    /// The frame that the proxy sends for a client; `None` if it does not serve that one.
+    fn build_proxy_frame(
+        &self,
+        flow: &Flow,
+        [client, service]: [SocketAddr; 2],
+        is_syn: bool,
+    ) -> Option<IngressFrame> {
+        let protocol = published_protocol(flow);
+        let (source, to) = self.setup.proxy_connection(protocol, client.ip(), service)?;
+        if client.is_ipv4() != service.is_ipv4() || !self.reaches_kernel(protocol, service) {
+            return None;
+        }
+        let (port, macs, device) = self.route_to(to.ip())?;
+        let sockets = [SocketAddr::new(source, client.port()), to];
+        let mut packet = build_packet(flow, sockets, is_syn).ok()?;
+        let mut subject = "the host".to_owned();
+        if let Some(option) = ProxyOption::new(client, service.ip()) {
+            packet = with_proxy_option(packet, option)?;
+            subject = client.ip().to_string();
+        }
+        let note = format!(
+            "the proxy accepts {service} and connects to {to} on {device}; \
+             rules see {subject} as the client"
+        );
+        let frame = build_frame(macs, None, &packet);
+        Some(IngressFrame { port: port.id, frame, sockets: Some(sockets), note: Some(note) })
     }
 
     /// How the host's kernel reaches `address`: the switch port, the source and destination MAC
@@ -97,19 +136,40 @@ impl HostKernel<'_> {
         networks.any(|network| self.model.address_owner(network.id, &target).is_some())
     }
 
-    /// The address to which the kernel DNATs a published port; `None` also if XDP redirects the
-    /// packet to heddle before netfilter sees it.
+    /// The address to which the kernel DNATs a published port.
     fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
+        let target = self.setup.target(protocol, to);
+        target.filter(|_| self.reaches_kernel(protocol, to) && !to.ip().is_loopback())
+    }
+
+    /// Whether a packet is for the host, and XDP does not redirect it to heddle before netfilter
+    /// sees it.
+    fn reaches_kernel(&self, protocol: u8, to: SocketAddr) -> bool {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
         let mut xdp_ports = self.setup.bypassed.iter();
         let is_redirected_by_xdp = is_underlay
             && xdp_ports.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
-        let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
-        self.setup
-            .target(protocol, to)
-            .filter(|_| is_local && !is_redirected_by_xdp && !to.ip().is_loopback())
+        // A link-local address cannot be bound without its device, which a request lacks.
+        let is_link_local = matches!(to.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let is_local =
+            is_underlay || is_link_local || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
+        is_local && !is_redirected_by_xdp
     }
+}
+
+/// The IP protocol number of a flow; zero for a protocol whose published ports are not simulated.
+const fn published_protocol(flow: &Flow) -> u8 {
+    match flow.protocol {
+        Protocol::Tcp => protocol::TCP,
+        Protocol::Udp => protocol::UDP,
+        Protocol::Sctp | Protocol::Icmp => 0,
+    }
+}
+
+fn firewall_flow(protocol: u8, [client, to]: [SocketAddr; 2]) -> firewall::Flow {
+    let ports = Some((client.port(), to.port()));
+    firewall::Flow { source: client.ip(), destination: to.ip(), protocol, ports, is_new: true }
 }
 
 /// The name of the host's device for a TAP port: the network's Linux bridge if it has one,

@@ -1,5 +1,6 @@
 //! Explains how the host's kernel routes and filters a packet on its way to or from heddle.
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -60,8 +61,17 @@ impl KernelVerdict {
     /// The kernel's routing and firewall result for a client's packet to a published port, after
     /// DNAT.
     pub(super) fn for_inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
-        match flow.path_to_device(link, device, original) {
-            Ok(Some(onward)) => Self::from_path(&onward, flow.is_new),
+        Self::from_client_path(flow.path_to_device(link, device, original), flow.is_new)
+    }
+
+    /// The kernel's firewall result for a client's packet to the proxy.
+    pub(super) fn for_proxy(flow: &Flow, link: &str) -> Self {
+        Self::from_client_path(flow.path_to_host(link), flow.is_new)
+    }
+
+    fn from_client_path(path: Result<Option<Onward>, impl Display>, has_reply: bool) -> Self {
+        match path {
+            Ok(Some(onward)) => Self::from_path(&onward, has_reply),
             Ok(None) => Self::accepted("its rules are not checked for the host's own packets"),
             Err(error) => Self::accepted(&format!("its rules cannot be read: {error}")),
         }

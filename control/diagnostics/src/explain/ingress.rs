@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::packet::{build_frame, ip_packet, neighbor_request, vxlan_frame};
 use super::request::{End, Flow, Host, Packet, Protocol, Question};
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct IngressFrame {
     pub(super) port: PortId,
     pub(super) frame: Vec<u8>,

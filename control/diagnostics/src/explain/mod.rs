@@ -73,6 +73,10 @@ pub enum Error {
 
 const DNS_PORT: u16 = 53;
 
+/// An ingress frame, with the host kernel's routing and firewall result if it passes through the
+/// kernel first.
+type Ingress = (IngressFrame, Option<KernelVerdict>);
+
 /// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation
 /// can then run on another thread.
 pub struct Simulator {
@@ -138,7 +142,27 @@ impl Simulator {
     /// Simulates a packet, and explains the result.
     pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
         let request = &request.resolve_container_names(&self.model);
-        let (mut input, step) = self.build_ingress_frame(request, true)?;
+        let (explanation, to_kernel) =
+            self.simulate(request, &|is_syn| self.build_ingress_frame(request, is_syn))?;
+        if let (Packet::Flow(flow), Some(sockets)) = (&request.packet, to_kernel)
+            && explanation.passes
+            && let Some(kernel) = self.host_kernel()
+            && let Some(input) = kernel.proxy_frame_for_endpoint(flow, sockets)
+        {
+            let (from_proxy, _) = self.simulate(request, &|_| Ok((input.clone(), None)))?;
+            return Ok(explanation.followed_by(from_proxy));
+        }
+        Ok(explanation)
+    }
+
+    /// Simulates the frame that `build_frame` returns for a SYN, or for a later segment. Also
+    /// returns its sockets, if it goes to the host's kernel.
+    fn simulate(
+        &self,
+        request: &Question,
+        build_frame: &dyn Fn(bool) -> Result<Ingress, RequestError>,
+    ) -> Result<(Explanation, Option<[SocketAddr; 2]>), Error> {
+        let (mut input, step) = build_frame(true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &input);
         let nat_table = copy_table(live.and_then(|live| live.nat_conntrack.as_deref()))?;
@@ -148,7 +172,7 @@ impl Simulator {
                 .iter(self.now.tick())
                 .any(|(entry, phase)| !phase.is_closed() && has_tcp_endpoints(&entry, sockets))
         {
-            input = self.build_ingress_frame(request, false)?.0;
+            input = build_frame(false)?.0;
         }
         let mut engine = self.build_engine(&input, nat_table, acl_table)?;
         let clock = Arc::new(ReplayClock::default());
@@ -182,26 +206,27 @@ impl Simulator {
             Explanation::from_trace(&trace, &names, input.note.clone(), step.or(kernel), offload);
         let is_flow = matches!(request.packet, Packet::Flow(_));
         if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
-            return Ok(explanation.for_unpublished_port());
+            return Ok((explanation.for_unpublished_port(), None));
         }
-        Ok(explanation)
+        Ok((explanation, host_egress.and(input.sockets)))
     }
 
-    /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if
-    /// the frame passes through the kernel first.
     fn build_ingress_frame(
         &self,
         request: &Question,
         is_syn: bool,
-    ) -> Result<(IngressFrame, Option<KernelVerdict>), RequestError> {
-        if let Some(setup) = &self.host_setup {
-            let host_kernel =
-                HostKernel { model: &self.model, setup, is_live: self.live.is_some() };
-            if let Some(input) = host_kernel.build_ingress_frame(request, is_syn)? {
-                return Ok(input);
-            }
+    ) -> Result<Ingress, RequestError> {
+        if let Some(host_kernel) = self.host_kernel()
+            && let Some(input) = host_kernel.build_ingress_frame(request, is_syn)?
+        {
+            return Ok(input);
         }
         Ok((build_ingress_frame(&self.model, request, is_syn)?, None))
+    }
+
+    fn host_kernel(&self) -> Option<HostKernel<'_>> {
+        let setup = self.host_setup.as_ref()?;
+        Some(HostKernel { model: &self.model, setup, is_live: self.live.is_some() })
     }
 
     /// The switch ports that connect to the host's network stack, each with the name and MAC

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use dataplane::ids::{MacAddr, Vni};
-use dataplane::wire::{arp, ethernet, ipv6, vxlan};
+use dataplane::wire::{arp, ethernet, ipv4, ipv6, protocol, vxlan};
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
 use etherparse::{IpHeaders, IpNumber, PacketBuilder, PacketBuilderStep};
-use zerocopy::IntoBytes;
+use pipelines::packet::proxy_option::{HOP_LIMIT, ProxyOption};
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::request::Protocol;
 
@@ -59,6 +60,31 @@ pub(super) fn ip_packet(
     };
     // Writing fails only for an oversized packet.
     result.ok().map(|()| (ethertype, packet))
+}
+
+/// Adds the proxy's option to a result of [`ip_packet`]. `None` if the packet becomes too long.
+pub(super) fn with_proxy_option(
+    (ethertype, packet): (u16, Vec<u8>),
+    option: ProxyOption,
+) -> Option<(u16, Vec<u8>)> {
+    let packet = if ethertype == ethernet::IPV4 {
+        let (mut ip, payload) = ipv4::Header::read_from_prefix(&packet).ok()?;
+        let options = option.to_ipv4_options();
+        ip.version_ihl += u8::try_from(options.len() / 4).ok()?;
+        ip.total_length = u16::try_from(packet.len() + options.len()).ok()?.into();
+        ip.time_to_live = HOP_LIMIT;
+        let mut header = [ip.as_bytes(), &options].concat();
+        ipv4::fill_checksum(&mut header);
+        [&header[..], payload].concat()
+    } else {
+        let (mut ip, payload) = ipv6::Header::read_from_prefix(&packet).ok()?;
+        let mut extension = option.to_hop_by_hop_header();
+        extension[0] = std::mem::replace(&mut ip.next_header, protocol::HOP_BY_HOP);
+        ip.payload_length = u16::try_from(extension.len() + payload.len()).ok()?.into();
+        ip.hop_limit = HOP_LIMIT;
+        [ip.as_bytes(), &extension, payload].concat()
+    };
+    Some((ethertype, packet))
 }
 
 pub(super) fn neighbor_request(

@@ -117,6 +117,17 @@ impl Flow {
         }))
     }
 
+    /// Predicts the path of a client's packet to a socket of the host. `None` if the client is on
+    /// this host.
+    pub fn path_to_host(&self, link: &str) -> Result<Option<Onward>, Error> {
+        if is_local(self.source)? {
+            return Ok(None);
+        }
+        let input = Device::towards(self.source).unwrap_or_default();
+        let packet = Packet { input, ..self.packet_from("") };
+        Ok(Some(Onward::Local(Ruleset::load(link)?.evaluate(&packet))))
+    }
+
     fn packet_from(&self, input: &str) -> Packet {
         Packet {
             version: Version::of(self.destination),

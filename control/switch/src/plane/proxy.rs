@@ -1,9 +1,11 @@
 //! Userland TCP and UDP proxy for the clients of published ports that DNAT cannot serve: those at
 //! `::1` or a link-local address, and those of an IP version that the backends lack. It connects to
-//! the DNAT target as a local client would. It has its own thread.
+//! the DNAT target as a local client would, and names its client to access rules. It has its own
+//! thread.
 
 mod backends;
 mod datagram;
+mod upstream;
 
 use std::collections::HashMap;
 use std::io;
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use base::privileges::{SandboxProfile, confine};
 use dataplane::wire::protocol;
+use pipelines::packet::proxy_option::ProxyOption;
 use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
 use tokio::io::{Interest, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -25,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use backends::{Backends, OriginalPorts};
 use datagram::Client;
+use upstream::Connector;
 
 /// The maximum number of concurrent clients per socket. Further TCP connections wait; datagrams
 /// from further UDP clients are dropped.
@@ -47,6 +51,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Proxy {
     runtime: Handle,
     client_permits: Arc<Semaphore>,
+    connector: Connector,
     /// Looks up clients' original destination ports in conntrack. Started when the first port range
     /// is redirected to one socket.
     original_ports: Option<OriginalPorts>,
@@ -65,6 +70,7 @@ pub(super) struct ProxiedSocket {
 
 impl Proxy {
     pub(super) fn start() -> io::Result<Self> {
+        let connector = Connector::start()?;
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         let (started_sender, started_receiver) = blocking::channel();
         let thread_main = move || match Builder::new_current_thread().enable_all().build() {
@@ -78,7 +84,7 @@ impl Proxy {
         std::thread::Builder::new().name("proxy".to_owned()).spawn(thread_main)?;
         let runtime = started_receiver.recv().map_err(io::Error::other)??;
         let client_permits = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
-        Ok(Self { runtime, client_permits, original_ports: None, _stop: stop_sender })
+        Ok(Self { runtime, client_permits, connector, original_ports: None, _stop: stop_sender })
     }
 
     /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets`
@@ -95,8 +101,9 @@ impl Proxy {
             self.original_ports = Some(OriginalPorts::start()?);
         }
         let (sender, targets) = watch::channel(targets);
+        let port_range = redirected.zip(self.original_ports.clone());
         let backends =
-            Backends { protocol, targets, port_range: redirected.zip(self.original_ports.clone()) };
+            Backends { protocol, targets, port_range, connector: self.connector.clone() };
         let (open_guard, closed_receiver) = blocking::channel();
         let client_permits = Arc::clone(&self.client_permits);
         // `IP_PKTINFO` must be enabled before the first datagram is queued.
@@ -161,8 +168,11 @@ async fn relay_tcp_clients(
 /// fails.
 async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
     let relay = async {
-        let targets = backends.of(client.local_addr()?, client.peer_addr()?).await;
-        let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*targets)).await??;
+        let (local, remote) = (client.local_addr()?, client.peer_addr()?);
+        let targets = backends.of(local, remote).await;
+        let connect =
+            backends.connector.connect_tcp(&targets, ProxyOption::new(remote, local.ip()));
+        let mut server = timeout(CONNECT_TIMEOUT, connect).await??;
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
             set_socket_keepalive(stream, true)?;
@@ -196,7 +206,13 @@ async fn relay_udp_clients(
                     let permit = Arc::clone(&client_permits).try_acquire_owned().ok();
                     let permit = permit.filter(|_| tasks.len() < MAX_CLIENTS)?;
                     let (queue, datagrams) = mpsc::channel(CLIENT_QUEUE_LEN);
-                    let relay = relay_udp_client(Arc::clone(&socket), client, target, datagrams);
+                    let socket = Arc::clone(&socket);
+                    let connector = backends.connector.clone();
+                    let relay = async move {
+                        let option = ProxyOption::new(remote, local.ip());
+                        let upstream = connector.connect_udp(target, option).await?;
+                        relay_udp_client(socket, client, upstream, datagrams).await
+                    };
                     tasks.spawn(async move { (relay.await, permit) });
                     Some(queue)
                 }) else {
@@ -213,11 +229,9 @@ async fn relay_udp_clients(
 async fn relay_udp_client(
     socket: Arc<OwnedFd>,
     client: Client,
-    target: SocketAddr,
+    upstream: UdpSocket,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
-    let upstream = UdpSocket::bind((config::service::unspecified(target.is_ipv4()), 0)).await?;
-    upstream.connect(target).await?;
     loop {
         tokio::select! {
             Some(datagram) = datagrams.recv() => {

@@ -30,7 +30,7 @@ pub struct AddressSet {
     pub members: Ranges,
     /// The addresses whose containers are not identified yet.
     pub unknown: Ranges,
-    /// The hosts' addresses that NAT may give to a member on its way to a published port.
+    /// The other addresses, mostly hosts', that a member may have as a client of a published port.
     pub masqueraded: Ranges,
     /// The published ports that lead to members.
     pub published: Vec<PublishedPorts>,

@@ -25,6 +25,7 @@ fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
     check_mistakes(host);
     check_resolvers(host);
     check_first_packets(host);
+    super::proxy::check_suggestion(host);
     assert_eq!(internet.queries_with("secret"), [""; 0]);
     host.remove_containers();
 }

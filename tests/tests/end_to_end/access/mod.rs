@@ -7,6 +7,7 @@ mod internet;
 mod log;
 mod map;
 mod probes;
+mod proxy;
 mod reference;
 mod reuse;
 pub(crate) mod service_flows;

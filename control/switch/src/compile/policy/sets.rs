@@ -125,9 +125,9 @@ fn service_answer(answers: BTreeSet<Option<bool>>, allows: bool) -> Option<bool>
     }
 }
 
-/// The hosts' addresses that `members` can have when they arrive through a published port. One
-/// keeps its own only if it leaves by this network to its own host, and the kernel forwards it
-/// there, not the proxy.
+/// The other addresses that `members` can have when they arrive through a published port. One keeps
+/// its own only if it leaves by this network to its own host. Otherwise it has a host's or, through
+/// the proxy, its address in another network. Proxies before version 0.5.0 name no client.
 fn masqueraded_addresses<'m>(
     model: &Model,
     paths: &PeerPaths,
@@ -139,6 +139,7 @@ fn masqueraded_addresses<'m>(
         || !paths.host_route_view().uses_host_port(model, &network.spec.name);
     let mut addresses = Vec::new();
     let mut includes_host = false;
+    let mut multihomed = BTreeSet::new();
     for member in members.filter(|_| network.publishes) {
         addresses.extend(
             member.peer().and_then(|peer| model.peers.get(peer)).map(|peer| peer.spec.address),
@@ -151,7 +152,18 @@ fn masqueraded_addresses<'m>(
                 .filter(|_| network.vni.is_some())
                 .map(|underlay| underlay.address),
         );
-        includes_host |= has_proxy || member.has_other_networks();
+        includes_host |= has_proxy;
+        if member.has_other_networks() {
+            multihomed.insert((member.peer(), member.container_name()));
+        }
+    }
+    if !multihomed.is_empty() {
+        includes_host = true;
+        let others = model.networks.values().filter(|other| other.id != network.id);
+        let attachments = others
+            .flat_map(|other| model.members_of(other.id))
+            .filter(|other| multihomed.contains(&(other.peer(), other.container_name())));
+        addresses.extend(attachments.flat_map(Member::addresses));
     }
     if includes_host {
         addresses.extend(own_addresses(model, &paths.host_addresses));

@@ -9,6 +9,8 @@ use base::privileges::confine_to_firewall;
 use netdev::netlink::conntrack::Conntrack;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::upstream::Connector;
+
 /// The length of the lookup queue. Further clients wait.
 const QUEUE_LEN: usize = 64;
 
@@ -21,6 +23,7 @@ pub(super) struct Backends {
     /// The port range that nftables redirects to this socket, with the handle for looking up a
     /// client's original destination port.
     pub port_range: Option<(RangeInclusive<u16>, OriginalPorts)>,
+    pub connector: Connector,
 }
 
 /// A handle to the thread that looks up original destination ports in conntrack, which needs a
