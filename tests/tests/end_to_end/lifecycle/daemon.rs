@@ -10,6 +10,7 @@ pub(crate) enum Version {
     V0_1,
     V0_2,
     V0_3,
+    V0_4,
     Current,
 }
 

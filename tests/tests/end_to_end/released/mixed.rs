@@ -12,9 +12,25 @@ test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
     each_version_joins_a_cluster_of_the_other,
     #[ignore = "it needs the released binary: tests/run released"]
-    a_hot_restart_into_the_release_is_refused,
-    #[ignore = "it needs the released binary: tests/run released"]
     no_handshake_at_a_published_port_is_lost_in_the_upgrade,
+}
+
+/// Version 0.4.0 reads the current format of the handoff, so it can take over.
+mod downgrade {
+    use super::*;
+
+    test_each_release! {
+        before_0_4:
+        #[ignore = "it needs the released binary: tests/run released"]
+        a_hot_restart_into_the_release_is_refused,
+    }
+
+    fn a_hot_restart_into_the_release_is_refused(release: &Release) {
+        let mut testbed = Testbed::start(Plan::pair(""));
+        let error = testbed.upgrade(&["--binary", release.binary().to_str().unwrap()]).unwrap_err();
+        assert_contains(&error, "cannot take over");
+        testbed.assert_pings("a", "b");
+    }
 }
 
 fn no_handshake_at_a_published_port_is_lost_in_the_upgrade(release: &Release) {
@@ -37,13 +53,6 @@ fn no_handshake_at_a_published_port_is_lost_in_the_upgrade(release: &Release) {
     testbed.upgrade_from(0, &release.binary());
     connections.stop();
     assert_eq!(retransmissions(&testbed), old_count);
-}
-
-fn a_hot_restart_into_the_release_is_refused(release: &Release) {
-    let mut testbed = Testbed::start(Plan::pair(""));
-    let error = testbed.upgrade(&["--binary", release.binary().to_str().unwrap()]).unwrap_err();
-    assert_contains(&error, "cannot take over");
-    testbed.assert_pings("a", "b");
 }
 
 fn the_manager_is_upgraded_first(release: &Release) {

@@ -2,8 +2,8 @@
 //! load their state. `tests/released/README.md` describes the fixtures.
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is
-/// called with that [`Release`]. The prefix `before_0_3:` selects only the releases before version
-/// 0.3.0.
+/// called with that [`Release`]. The prefixes `before_0_3:` and `before_0_4:` select only the
+/// releases before that version.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -20,9 +20,13 @@ macro_rules! test_each_release {
         test_each_release!(@ r147231e $($tests)+);
         test_each_release!(@ r713f164 $($tests)+);
     };
-    ($($tests:tt)+) => {
+    (before_0_4: $($tests:tt)+) => {
         test_each_release!(before_0_3: $($tests)+);
         test_each_release!(@ r4d9e77fa $($tests)+);
+    };
+    ($($tests:tt)+) => {
+        test_each_release!(before_0_4: $($tests)+);
+        test_each_release!(@ r41a8d0e2 $($tests)+);
     };
 }
 

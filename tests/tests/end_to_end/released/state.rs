@@ -15,7 +15,7 @@ const NEW_STATE_NAMES: [&str; 8] = [
     "busy-peers",
     "cluster-records.json",
     "fences.json",
-    "guests.json",
+    "guests-1.json",
     "heddle.redb selectors",
     "host.json",
     "reserve",
@@ -88,6 +88,22 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
     assert_names(&released, &current);
+}
+
+/// The stored name has expired, like everything in the fixtures, so the test postpones that.
+#[test]
+fn a_name_that_0_4_has_resolved_still_allows_its_address() {
+    let release = Release::load("41a8d0e2");
+    let pair = HostPair::new(&release);
+    unpack(&release, "standalone", &pair);
+    let file = pair.state_dir().join("resolved").join(guest::NAME);
+    let line = fs::read_to_string(&file).unwrap();
+    let (_expiry, address_and_name) = line.split_once(' ').unwrap();
+    fs::write(&file, format!("{} {address_and_name}", u32::MAX)).unwrap();
+    let host = start(&release, "standalone", &pair);
+    let explain = |address| host.run(&format!("explain tcp {} {address}:443", guest::NAME));
+    assert_contains(&explain(guest::SITE_ADDRESS), "rule 1 of the endpoint allows it");
+    assert_contains(&explain(Ipv4Addr::new(203, 0, 113, 3)), "no rule allows it");
 }
 
 fn remove_snapshot(pair: &HostPair) -> Option<Value> {
