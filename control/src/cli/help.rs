@@ -3,17 +3,14 @@
 use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Get started", &["setup", "status", "doctor", "lab"]),
+    ("Get started", &["run", "check", "setup", "status", "doctor", "lab"]),
     (
         "Connect containers, virtual machines and hosts",
         &["network", "endpoint", "guest", "service", "cluster", "peer", "remote"],
     ),
     ("See connections, and restrict them", &["observe", "policy"]),
     ("Find a problem", &["explain", "show", "top", "trace", "capture", "replay"]),
-    (
-        "Run the daemon",
-        &["run", "check", "fingerprint", "reload", "upgrade", "stop", "migrate-networks"],
-    ),
+    ("Operate the daemon", &["reload", "upgrade", "stop", "fingerprint", "migrate-networks"]),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
     ("Develop and package", &["perf", "schema", "completions", "man"]),
 ];
