@@ -14,7 +14,7 @@
 //! | `memory/packet.rs` | access to a packet without a bounds check | `start + len` stays inside the slot |
 //! | `memory/drain.rs` | moves packets out of a batch | each is read once, after its vector has released it |
 //! | `shm.rs` | maps cache lines of atomics | the file is sealed against resizing or private, and mapped until drop |
-//! | `flows/table.rs` | maps the flow table, which is all atomics | a BPF array keeps its size, and is mapped until drop |
+//! | `mapping.rs`, `flows`, `port/af_packet/ring.rs` | maps BPF arrays and a transmit ring, which are all atomics | each keeps its size, and is mapped until drop |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | the arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
@@ -38,6 +38,7 @@ pub mod engine;
 pub mod flows;
 #[cfg(not(loom))]
 pub mod forwarder;
+mod mapping;
 pub mod memory;
 pub mod pipeline;
 pub mod port;

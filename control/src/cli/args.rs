@@ -143,9 +143,13 @@ pub(super) enum Command {
     ///
     /// Containers keep their devices for the next start.
     Stop {
-        /// Also remove all devices that heddle created.
+        /// Also remove all devices that heddle created, and restore the cards. This works after a
+        /// crash too, without a daemon.
         #[arg(long)]
         detach: bool,
+        /// The file of the daemon, if that is not running. Default: /etc/heddle/heddle.toml.
+        #[arg(long, value_name = "FILE", requires = "detach")]
+        config: Option<PathBuf>,
     },
     /// Replace the running daemon with a new process without packet loss (hot restart).
     ///

@@ -1,5 +1,4 @@
-//! `heddle reload`, `stop`, `upgrade` and `migrate-networks`: API requests that control the daemon
-//! process.
+//! `heddle reload`, `upgrade` and `migrate-networks`: API requests that control the daemon process.
 
 use std::path::{PathBuf, absolute};
 
@@ -18,11 +17,6 @@ pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
     }
     let reloaded: Reloaded = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(reload_summary(&reloaded))
-}
-
-pub(super) fn stop(client: &Client, detach: bool) -> Result<(), Failure> {
-    client.call(Method::POST, "/v1/stop", Some(&json!({ "detach": detach })))?;
-    Ok(client.wait_until_gone()?)
 }
 
 pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> Result<(), Failure> {

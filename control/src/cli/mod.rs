@@ -29,6 +29,7 @@ mod setup_podman;
 mod setup_pods;
 mod show;
 mod status;
+mod stop;
 mod top;
 mod trace;
 
@@ -138,7 +139,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Explain(options) => explain::run(connect, options),
         Command::Capture(options) => capture::run(&connect()?, &options),
         Command::Reload { json } => control::reload(&connect()?, json),
-        Command::Stop { detach } => control::stop(&connect()?, detach),
+        Command::Stop { detach, config } => stop::run(&arguments.api, detach, config.as_deref()),
         Command::Upgrade { binary, json } => control::upgrade(&connect()?, binary, json),
         Command::MigrateNetworks { json } => control::migrate_networks(&connect()?, json),
         Command::Network(command) => objects::run(&connect()?, command),

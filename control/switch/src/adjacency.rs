@@ -70,6 +70,10 @@ pub(crate) struct LinkState {
     pub(crate) is_absent: bool,
     /// A loop.
     pub(crate) is_blocked: bool,
+    /// Nothing, and the device would queue frames until its link is back.
+    pub(crate) is_stalled: bool,
+    /// The MTU of a LAN port, if it differs from the network's.
+    pub(crate) mtu: Option<dataplane::ids::Mtu>,
 }
 
 /// The peers whose next hops, path MTU or SAs have changed.

@@ -74,6 +74,7 @@ impl Switch {
         self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
         if affects_ports && is_gate_open {
             self.ports.store_queues(&self.plane);
+            self.ports.restore_unused_devices(&self.plane);
         }
         if !is_first_plan {
             self.plane.dns_server().follow(all_changes, self.inventory.model());

@@ -7,7 +7,6 @@
 //! that the host uses itself gets neither.
 
 mod boot_script;
-mod host_use;
 mod namespace;
 mod table;
 

@@ -22,6 +22,7 @@
 //! | [`loops`], `link_states` | ports that form a loop; which ports are cards, absent or blocked |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //! | [`dropping`] | ports that drop nearly all that they receive |
+//! | `removal` | `heddle stop --detach`, also after a crash |
 //! | `gate` | holds packets until a start is complete, and marks networks that lack other hosts' records |
 //! | `handoff` | state kept across a hot restart |
 //!
@@ -47,6 +48,7 @@ mod host_routes;
 pub mod isolation;
 mod link_states;
 pub mod loops;
+mod lower_devices;
 mod multicast;
 mod next_hops;
 mod parents;
@@ -55,6 +57,7 @@ mod peers;
 pub mod plane;
 mod reconcile;
 mod released;
+mod removal;
 pub mod sa;
 mod service_removal;
 mod shared_ports;
@@ -154,6 +157,7 @@ impl Switch {
         let mut plane = Plane::start_instance(&alias_prefix, &settings, tables, seed, handoff)?;
         plane.hold_packets()?;
         cores::warn_of_unpinned(&plane, &cores)?;
+        plane.port_resources_mut().keep_settings_in(&config.host.state);
         plane.fences.restore(&config.host.state);
         plane.dns_server().access().lock().store_in(&config.host.state.join("resolved"));
         Ok(Self {
@@ -253,25 +257,6 @@ impl Switch {
     /// The path MTU prober; `None` without an underlay.
     pub fn prober(&self) -> Option<&Rc<Prober>> {
         self.peers.pmtu.prober()
-    }
-
-    /// Removes all of heddle's devices and its state in the kernel.
-    pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
-        self.host_network.close();
-        self.ports.reservations.set_forwards(Vec::new());
-        let port_ids: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
-        for port in port_ids {
-            self.ports.detach(&self.plane, port)?;
-        }
-        self.parents.apply(&Model::default(), &self.plane, &self.ports, false);
-        self.isolation.set_ports(&Model::default());
-        self.update_isolation();
-        self.peers.next_hops.close();
-        self.plane.conntrack.tables.discard();
-        if let Err(error) = self.plane.port_resources_mut().remove() {
-            tracing::warn!(%error, "cannot remove heddle's private namespace");
-        }
-        Ok(())
     }
 }
 

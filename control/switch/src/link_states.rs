@@ -1,8 +1,9 @@
-//! Publishes what is behind the ports: which devices are cards, absent or part of a loop, and which
-//! peers belong to the cluster.
+//! Publishes what is behind the ports: which devices are cards, absent or part of a loop, their
+//! MTUs, and which peers belong to the cluster.
 
 use std::collections::BTreeSet;
 
+use dataplane::ids::Mtu;
 use model::{Endpoint, Model};
 
 use crate::adjacency::{LinkState, LinkStates, Rerouted};
@@ -74,9 +75,21 @@ fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkS
         },
         _ => false,
     };
+    let is_lan_port = model.is_lan_port(&endpoint.spec.name);
+    let is_card = leads_to_lan && netns.is_none() && !network.anti_spoof;
     Some(LinkState {
-        is_card: leads_to_lan && netns.is_none() && !network.anti_spoof,
+        is_card,
         is_absent: network.is_on_lan() && !port.has_carrier(),
         is_blocked: false,
+        is_stalled: (is_card || is_lan_port) && port.uses_af_xdp() && !port.has_carrier(),
+        mtu: lan_mtu(port, network).filter(|mtu| is_lan_port && *mtu != network.mtu),
     })
+}
+
+/// As in a Linux bridge, a frame may leave by a LAN port if it fits the card. An overlay's MTU also
+/// limits the MSS of TCP through its tunnels, so there it is never exceeded.
+fn lan_mtu(port: &Port, network: &config::Network) -> Option<Mtu> {
+    let Device::Driven { link, .. } = &port.device else { return None };
+    let mtu = Mtu::new(u16::try_from(link.mtu).unwrap_or(u16::MAX))?;
+    Some(if network.overlay.is_some() { mtu.min(network.mtu) } else { mtu })
 }

@@ -78,6 +78,7 @@ impl Switch {
         // Until here, offloaded flows still led to the devices that these ports had before.
         self.ports.raise_carriers(&self.plane, &opened);
         self.ports.store_queues(&self.plane);
+        self.ports.restore_unused_devices(&self.plane);
         self.plane.sweep_flows();
         self.reconcile_access(has_link_events)?;
         self.host_updater().maintain()?;

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use aya::maps::{Map, MapData, RingBuf};
 use zerocopy::FromBytes;
 
-use super::mapping::{Atomics, Mapping};
+use crate::mapping::{Atomics, Mapping};
 
 /// The size of the log's ring buffer, which holds about 26,000 events.
 pub(super) const LOG_BYTES: u32 = 1 << 20;

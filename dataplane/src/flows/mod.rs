@@ -7,7 +7,6 @@
 mod acl;
 mod btf;
 mod decision;
-mod mapping;
 mod neighbors;
 mod programs;
 mod services;

@@ -19,9 +19,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
 use super::decision::Fields;
-use super::mapping::{Atomics, Mapping};
 use super::table::hash_words;
 use crate::ids::MacAddr;
+use crate::mapping::{Atomics, Mapping};
 
 const BUCKET_SLOTS: usize = 8;
 

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
 
 use super::acl::AclTable;
-use super::mapping::{Atomics, Mapping};
 use crate::ids::SegmentId;
+use crate::mapping::{Atomics, Mapping};
 use crate::time::Nanos;
 
 /// The kind of a service flow.

@@ -20,9 +20,9 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, fence};
 
 use super::decision::{DECISION_WORDS, Decision, Fields};
-use super::mapping::{Atomics, Mapping};
 use super::neighbors::NeighborTable;
 use super::services::{Backends, ServiceFlow, ServiceTable};
+use crate::mapping::{Atomics, Mapping};
 use crate::time::Nanos;
 use crate::wire::ipv6::mapped;
 

@@ -20,6 +20,9 @@ pub const NOTICE_GROUP: MacAddr = MacAddr([0x03, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 /// The destination of BPDUs (IEEE 802.1Q-2018, table 8-1).
 const BRIDGE_GROUP: MacAddr = MacAddr([0x01, 0x80, 0xc2, 0, 0, 0]);
 
+/// A port with any of these features gets no flooded frames.
+pub(super) const NO_FLOODS: Features = Features::BLOCKED.or(Features::NO_CARRIER);
+
 /// The ingress step of a card or a blocked port.
 #[inline(always)]
 pub(super) fn receive(
@@ -49,11 +52,12 @@ pub(crate) fn punt_notice(state: &WorkerState, from: &Origin<'_>) -> Verdict {
     multicast::punt(state, from, from.host.map_or(from.id, |host| host.port))
 }
 
-/// Whether a flood sends a copy to a port: not to a blocked one, and a BPDU only to a card.
+/// Whether a flood sends a copy to a port: not to one that is blocked or down, and a BPDU only to
+/// a card.
 #[inline(always)]
 pub(super) fn passes_flood_copy(from: Bars, to: Bars, packet: &Packet) -> bool {
     let is_bpdu = from.has(Features::CARD) && packet.data().starts_with(&BRIDGE_GROUP.0);
-    !to.has(Features::BLOCKED) && (!is_bpdu || to.has(Features::CARD))
+    !to.has(NO_FLOODS) && (!is_bpdu || to.has(Features::CARD))
 }
 
 #[cold]

@@ -210,7 +210,7 @@ pub fn pass<T: Trace>(
 #[inline(always)]
 pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
-    let is_unrestricted = !to.any(from) && !to.has(Features::BLOCKED) && !from.has(Features::CARD);
+    let is_unrestricted = !to.any(from) && !to.has(lan::NO_FLOODS) && !from.has(Features::CARD);
     port != packet.in_port
         && (is_unrestricted || passes_restrictions(tables, port, [to, from], packet))
 }

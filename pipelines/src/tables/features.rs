@@ -30,6 +30,9 @@ impl Features {
     /// On the port of a network's host stack: access rules identify the clients of the network's
     /// published ports by their addresses.
     pub const IDENTIFIES_CLIENTS: Self = Self(1 << 9);
+    /// The port's link is down, so it gets no floods. A zero-copy driver would keep them in its
+    /// transmit ring, and send them when the link is back.
+    pub const NO_CARRIER: Self = Self(1 << 13);
     /// On the port of a network's host stack: the hosts of its LANs must not claim the addresses of
     /// its endpoints and its gateway.
     pub const PROTECTS_ADDRESSES: Self = Self(1 << 14);

@@ -14,6 +14,7 @@ mod api;
 mod attack;
 mod bridge;
 mod capture;
+mod cards;
 mod cgroup;
 mod cluster;
 mod cluster_operations;

@@ -1,6 +1,7 @@
 //! Compiles the [`Features`] of networks, guests and LAN ports, and those that follow from the
 //! state of a link.
 
+use dataplane::ids::Mtu;
 use model::{Endpoint, Model, Network};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::{Bars, Features, Port, Role, Tables};
@@ -53,14 +54,27 @@ pub(crate) fn mark_links(tables: &mut Tables, model: &Model, states: &LinkStates
         {
             let is_card = state.is_card || model.is_lan_port(name);
             mark_link(tables, endpoint, LinkState { is_card, ..*state });
+            if model.is_lan_port(name)
+                && let Some(network) = model.networks.get(&endpoint.spec.network)
+            {
+                set_mtu(tables, endpoint, state.mtu.unwrap_or(network.spec.mtu));
+            }
         }
+    }
+}
+
+fn set_mtu(tables: &mut Tables, endpoint: &Endpoint, mtu: Mtu) {
+    if tables.port(endpoint.id).mtu != mtu {
+        tables.ports.row_mut(endpoint.id.index()).mtu = mtu;
     }
 }
 
 fn mark_link(tables: &mut Tables, endpoint: &Endpoint, state: LinkState) {
     let old_bars = tables.port(endpoint.id).bars;
-    let bars =
-        old_bars.with(Features::CARD, state.is_card).with(Features::BLOCKED, state.is_blocked);
+    let bars = old_bars
+        .with(Features::CARD, state.is_card)
+        .with(Features::BLOCKED, state.is_blocked)
+        .with(Features::NO_CARRIER, state.is_stalled);
     if bars != old_bars {
         tables.ports.row_mut(endpoint.id.index()).bars = bars;
     }

@@ -14,7 +14,7 @@ use netdev::netlink::{LinkEvents, Netlink};
 use netdev::netns::{Identity, Netns};
 
 use super::Exposure;
-use super::host_use::used_devices;
+use crate::lower_devices::with_lower_devices;
 
 /// The tc filter of this heddle instance.
 #[derive(Debug)]
@@ -142,7 +142,7 @@ impl Namespace {
         }
         let mut netlink = netns.within(Netlink::open)??;
         let links = netlink.links()?;
-        let used = used_devices(&links, &netlink.configured_addresses()?);
+        let used = with_lower_devices(&links, &netlink.configured_addresses()?);
         let mut exposures = BTreeMap::new();
         for link in &links {
             let device = link.name.clone();

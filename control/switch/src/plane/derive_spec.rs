@@ -57,6 +57,9 @@ pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Opt
             config.is_managed =
                 endpoint.is_host_port() || model.routing(&network.spec.name).manages_devices();
         }
+        if let PortSpec::Host(HostDevice::Existing { is_lan, .. }) = &mut spec {
+            *is_lan = model.is_lan_port(&endpoint.spec.name);
+        }
         return Some(spec);
     };
     let (mac, addresses, gateways, source_routes) = Default::default();
@@ -87,7 +90,7 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             let netns = netns.as_ref().map(netns_path);
             let name = name.clone();
             let mtu = network.spec.mtu;
-            PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu })
+            PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu, is_lan: false })
         }
         config::Device::Handover { name, netns, io } => {
             // The container engine configures addresses and routes; `reply_routes` adds the source

@@ -22,7 +22,7 @@ use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::{PortResources, PortResourcesError};
 
 /// The namespace of guests' TAPs in the store.
-pub(super) const HOST_NETNS: &str = "/proc/self/ns/net";
+pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 
 /// A TAP that heddle creates in the host's namespace for a hypervisor.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -19,8 +19,9 @@ use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
 /// A device that is found by its name. `mtu` is the MTU that its networks need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostDevice {
-    /// An endpoint's device, in `netns` or else in the host's namespace.
-    Existing { netns: Option<PathBuf>, name: String, io: Io, mtu: Mtu },
+    /// An endpoint's device, in `netns` or else in the host's namespace. `is_lan` is the port's
+    /// key `lan`.
+    Existing { netns: Option<PathBuf>, name: String, io: Io, mtu: Mtu, is_lan: bool },
     /// The parent of networks, shared with the host. `has_veths` is set if one of its endpoints can
     /// have offloaded flows.
     Parent { name: String, io: Io, macs: MacSet, mtu: Mtu, has_veths: bool },
@@ -41,6 +42,10 @@ impl HostDevice {
         let (Self::Existing { name, .. } | Self::Parent { name, .. } | Self::Underlay { name, .. }) =
             self;
         name
+    }
+
+    pub(super) fn is_lan(&self) -> bool {
+        matches!(self, Self::Existing { is_lan: true, .. })
     }
 
     pub(super) fn matched_frames(&self) -> FrameMatch<'_> {
@@ -78,7 +83,7 @@ impl HostDevice {
             ) => old != new || before.is_some() != after.is_some(),
             // The queue key has the device's name, the I/O mode, the address and the UDP port.
             (Self::Underlay { .. }, Self::Underlay { .. }) => self.queue_key() != other.queue_key(),
-            _ => false,
+            _ => self.is_lan() != other.is_lan(),
         }
     }
 
@@ -99,6 +104,9 @@ impl DeviceKind for HostDevice {
             let netns = self.netns_path().cloned();
             return Err(PortError::NoDevice { name, netns });
         };
+        if self.is_lan() && !link.is_ethernet {
+            return Err(PortError::NotEthernet(link.name));
+        }
         if let Self::Underlay { tunnels, .. } = self
             && let Some(missing) = tunnels.missing_address()
         {

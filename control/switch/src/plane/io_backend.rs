@@ -20,7 +20,7 @@ use ::netdev::netns::Netns;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::port::af_packet::socket::{self, Frames, Membership, Options, Socket};
-use dataplane::port::af_packet::{Queue, Transmitter};
+use dataplane::port::af_packet::{Queue, TransmitRing, Transmitter};
 use dataplane::port::af_xdp::{self, AfXdp};
 use dataplane::port::{Port, udp};
 use dataplane::wire;
@@ -36,6 +36,7 @@ pub(super) use xdp_backend::{open_xdp, receiving_stack};
 
 use super::Plane;
 use super::frame_match::{FrameMatch, Tunnels};
+use super::host_device::HostDevice;
 use super::offload::vxlan;
 use super::port::EspSockets;
 use super::port_spec::PortSpec;
@@ -55,6 +56,8 @@ pub(super) struct OpenRequest<'a> {
     pub is_own_device: bool,
     /// Whether it is a guest's TAP.
     pub is_guest: bool,
+    /// Whether a LAN is behind the port.
+    pub is_lan: bool,
 }
 
 impl<'a> OpenRequest<'a> {
@@ -78,6 +81,7 @@ impl<'a> OpenRequest<'a> {
             frame_match,
             is_own_device,
             is_guest: spec.is_guest(),
+            is_lan: spec.host_device().is_some_and(HostDevice::is_lan),
         }
     }
 
@@ -236,7 +240,7 @@ pub(super) fn udp_queues(
 /// Each worker's queue, from one packet socket per worker or from a single one. The port's number
 /// selects the worker that reads a single socket, and all workers transmit on it.
 fn share_out(request: &OpenRequest<'_>, sockets: Vec<Socket>) -> Vec<Box<dyn Port>> {
-    let receiver = |socket| Box::new(Queue::new(request.port, socket)) as Box<dyn Port>;
+    let receiver = |socket| Box::new(packet_queue(request, socket)) as Box<dyn Port>;
     let [socket] = &sockets[..] else { return sockets.into_iter().map(receiver).collect() };
     let reader = request.port.index() % request.workers.len();
     let queue_of = |worker| {
@@ -247,6 +251,24 @@ fn share_out(request: &OpenRequest<'_>, sockets: Vec<Socket>) -> Vec<Box<dyn Por
         }
     };
     (0..request.workers.len()).map(queue_of).collect()
+}
+
+/// A LAN port's queue also gets a ring, for full-size frames with a service tag or two tags.
+fn packet_queue(request: &OpenRequest<'_>, socket: Socket) -> Queue {
+    let queue = Queue::new(request.port, socket);
+    if !request.is_lan {
+        return queue;
+    }
+    let index = request.link.index;
+    let ring = request.netns.within(|| TransmitRing::open(index));
+    match ring.map_err(std::io::Error::other).flatten() {
+        Ok(ring) => queue.with_ring(ring),
+        Err(error) => {
+            let device = &request.link.name;
+            tracing::warn!(device, %error, "no transmit ring: full-size 802.1ad frames are dropped");
+            queue
+        }
+    }
 }
 
 fn packet_queues(

@@ -7,6 +7,7 @@
 //! | `ports`, `port`, `port_error`, `port_spec`, `derive_spec`, `mirror` | the ports with a device, and the desired state of each |
 //! | `tap`, `veth`, `engine_device`, `guest_device`, `host_device` | one type for each kind of device |
 //! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
+//! | `member`, `device_settings` | what heddle changes on the host's devices, and how it restores them |
 //! | `virtual_ports` | gateways and tunnels |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
 //! | `pinned_memory` | whether the memory of AF_XDP and BPF arrays fits the host and the cgroup |
@@ -30,6 +31,7 @@ pub(crate) mod connections;
 mod conntrack_tables;
 mod derive_spec;
 mod device;
+mod device_settings;
 mod direct_egress;
 mod engine_device;
 mod error;
@@ -42,6 +44,7 @@ mod host_device;
 mod hot_restart;
 mod io_backend;
 mod mac_table;
+mod member;
 mod mirror;
 mod mtu_mismatch;
 mod offload;
@@ -90,6 +93,7 @@ pub use derive_spec::{device_location, site};
 pub use device::DeviceError;
 pub use engine_device::remove_forgotten;
 pub use error::PlaneError;
+pub(crate) use guest_device::HOST_NETNS;
 pub use handoff::{PlaneHandoff, PlaneHandoffError, monotonic};
 pub use io_backend::IoBackend;
 pub use mtu_mismatch::MtuMismatch;

@@ -2,16 +2,14 @@
 //! the frame, and LRO and hardware GRO, which merge frames without reporting the segment size.
 
 use netdev::ethtool::{self, MERGING, TAG_INSERTION, TAG_STRIPPING};
-use netdev::netlink::{Link, Netlink};
+use netdev::netlink::Link;
 
+use super::device_settings::{DeviceKey, DeviceSettings, Located, turn_off};
 use super::io_backend::IoBackendError;
 
-/// The offload features that heddle has disabled on a device.
+/// A device whose receive offloads [`DeviceSettings`] leaves off while an I/O backend holds this.
 #[derive(Debug)]
-pub struct DisabledOffloads {
-    ifindex: u32,
-    features: Vec<&'static str>,
-}
+pub struct DisabledOffloads(pub(super) DeviceKey);
 
 /// The first of the ethtool features `names` that is on and cannot be turned off. The device must
 /// be in the current namespace.
@@ -23,17 +21,20 @@ pub(super) fn find_fixed_on(link: &Link, names: &[&str]) -> Result<Option<String
 }
 
 impl DisabledOffloads {
-    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. With
-    /// `adopted`, the previous process is assumed to have disabled it, so it is restored later even
-    /// if it is already off.
+    /// Disables VLAN stripping, and fails if it stays on. `is_adopted` says that the device has a
+    /// previous process's program. Versions before 0.5.0 disabled stripping without a record, so it
+    /// is then assumed to have been on.
     pub(super) fn disable_vlan_stripping(
-        link: &Link,
-        adopted: bool,
+        settings: &DeviceSettings,
+        device: Located<'_>,
+        is_adopted: bool,
     ) -> Result<Self, IoBackendError> {
-        let mut disabled = Self { ifindex: link.index, features: Vec::new() };
-        disabled.disable(link, &TAG_STRIPPING)?;
+        let link = device.link;
+        settings.remember_features(device, &TAG_STRIPPING, is_adopted)?;
+        // The kernel and some drivers turn these off when a program is attached, and leave them so.
+        settings.remember_features(device, &MERGING, false)?;
+        turn_off(link, &TAG_STRIPPING)?;
         if !ethtool::active(&link.name, &TAG_STRIPPING)?.is_empty() {
-            disabled.restore();
             return Err(IoBackendError::Tags(link.name.clone()));
         }
         if link.kind.as_deref() == Some("veth") {
@@ -45,36 +46,6 @@ impl DisabledOffloads {
                 "turn these offloads off at the veth's peer, or its VLAN tags are lost"
             );
         }
-        if adopted {
-            disabled.features = TAG_STRIPPING.to_vec();
-        }
-        Ok(disabled)
-    }
-
-    /// Disables LRO and hardware GRO too. Returns whether either was on.
-    pub(super) fn disable_merging(&mut self, link: &Link) -> Result<bool, IoBackendError> {
-        self.disable(link, &MERGING)
-    }
-
-    fn disable(&mut self, link: &Link, names: &[&'static str]) -> Result<bool, IoBackendError> {
-        let active_features = ethtool::active(&link.name, names)?;
-        if !active_features.is_empty() {
-            ethtool::switch(&link.name, &active_features, false)?;
-            let off = active_features.join(", ");
-            tracing::info!(device = link.name, off, "offloads turned off for AF_XDP");
-        }
-        self.features.extend(&active_features);
-        Ok(!active_features.is_empty())
-    }
-
-    /// Enables the features again, if the device still exists. Call it in the device's namespace.
-    pub(super) fn restore(&self) {
-        let result = Netlink::open().and_then(|mut netlink| netlink.link_at(self.ifindex));
-        let Some(link) = result.ok().flatten().filter(|_| !self.features.is_empty()) else {
-            return;
-        };
-        if let Err(error) = ethtool::switch(&link.name, &self.features, true) {
-            tracing::warn!(device = link.name, %error, "cannot restore receive offloads");
-        }
+        Ok(Self(device.id))
     }
 }

@@ -3,6 +3,7 @@
 mod device_check;
 mod lifecycle;
 mod limits;
+mod membership;
 mod queues;
 mod stored;
 mod underlay;
@@ -21,6 +22,7 @@ use netdev::netns::Identity;
 use netdev::xdp::{self, InheritedPins};
 
 use super::io_backend::IoBackend;
+use super::member::Member;
 use super::mirror::MirrorTarget;
 use super::mtu_mismatch::MtuMismatch;
 use super::offload::PortOffload;
@@ -48,6 +50,8 @@ pub struct Port {
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
+    /// Set while the port has a device of the host, even if its sockets cannot be opened.
+    member: Option<Member>,
     open_count: u32,
     /// Whether the namespace of a runtime's container has ended. A later one at its path belongs to
     /// another container.
@@ -92,7 +96,6 @@ impl Owner {
 }
 
 /// The state of a port's device.
-#[expect(clippy::large_enum_variant, reason = "one per port, and its fields are public")]
 pub enum Device {
     /// A TAP whose queues are open.
     Tap {
@@ -152,6 +155,7 @@ impl Port {
             counters: plane.workers.new_counters(),
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
+            member: None,
             open_count: 0,
             is_abandoned: false,
             spec,

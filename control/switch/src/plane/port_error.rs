@@ -42,6 +42,8 @@ pub(super) enum PortError {
     Address(#[from] MissingAddress),
     #[error("there is no device `{name}` {}", describe_netns(netns.as_deref()))]
     NoDevice { name: String, netns: Option<PathBuf> },
+    #[error("`{0}` is not an Ethernet device, so no LAN can be switched through it")]
+    NotEthernet(String),
     #[error("the host has no default route, and [underlay] names no device")]
     NoUnderlayDevice,
     #[error(

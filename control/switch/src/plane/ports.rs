@@ -13,6 +13,7 @@ use netdev::netlink::monitor::LinkEvents;
 
 use super::attach_batch::attach_all;
 use super::derive_spec::{endpoint_spec, parent_spec, spec_in, underlay_spec};
+use super::device_settings::DevicesInUse;
 use super::io_backend::IoBackend;
 use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
@@ -178,6 +179,20 @@ impl Ports {
                 port.store_queues(plane);
             }
         }
+    }
+
+    /// Restores the settings of the host's devices that no port needs any more.
+    pub(crate) fn restore_unused_devices(&self, plane: &Plane) {
+        let settings = &plane.resources.device_settings;
+        // Until a hot restart is complete, the old process holds the XDP programs.
+        if plane.is_taking_over() || settings.is_empty() {
+            return;
+        }
+        let mut in_use = DevicesInUse::default();
+        for port in self.ports.values() {
+            port.list_devices(&mut in_use);
+        }
+        settings.restore_unused(&in_use);
     }
 
     /// Updates an endpoint that keeps its port and device.

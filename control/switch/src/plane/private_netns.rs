@@ -18,6 +18,7 @@ use netdev::xdp::{self, MOUNT_POINT, OURS, Pins};
 use thiserror::Error;
 
 use super::bindings::Bindings;
+use super::device_settings::DeviceSettings;
 use super::fill::{Budget, Grant};
 use super::offload::vxlan;
 use super::offload_programs::OffloadPrograms;
@@ -31,6 +32,7 @@ pub struct PortResources {
     pub(super) pin_check: PinCheck,
     pub(super) xsk_bindings: Bindings,
     pub(super) store: DescriptorStore,
+    pub(super) device_settings: DeviceSettings,
     netns: OnceCell<Netns>,
     netlink: OnceCell<RefCell<Netlink>>,
     pub(super) umem: OnceCell<Umem>,
@@ -92,6 +94,7 @@ impl PortResources {
             pin_check: PinCheck::new(),
             xsk_bindings,
             store,
+            device_settings: DeviceSettings::default(),
             netns,
             netlink,
             umem,
@@ -100,6 +103,12 @@ impl PortResources {
             private_monitor,
             host_monitor,
         }
+    }
+
+    /// Keeps the original settings of the host's devices in a state directory. Call it before any
+    /// port is opened.
+    pub(crate) fn keep_settings_in(&mut self, directory: &Path) {
+        self.device_settings = DeviceSettings::open(directory);
     }
 
     /// The programs of flow offload.

@@ -83,6 +83,16 @@ impl Netlink {
         Ok(drops.unwrap_or(0))
     }
 
+    /// How often the device has lost its carrier. The count wraps.
+    pub fn carrier_losses(&mut self, index: u32) -> Result<u32, Error> {
+        let attributes = self.query_link_message(index, None)?.attributes;
+        let losses = attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::CarrierDownCount(count) => Some(*count),
+            _ => None,
+        });
+        Ok(losses.unwrap_or(0))
+    }
+
     /// All devices of the namespace.
     pub fn links(&mut self) -> Result<Vec<Link>, Error> {
         Ok(self.dump_links("devices", vec![])?.map(parse_link).collect())

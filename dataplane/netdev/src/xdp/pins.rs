@@ -91,6 +91,18 @@ impl Pins {
         is_on_host() || !mounts.lines().any(|line| line.starts_with(&own_mount))
     }
 
+    /// Whether a running process holds programs or tables of the instance `owner`.
+    pub fn are_in_use(owner: &str) -> bool {
+        let is_locked = |entry: fs::DirEntry| {
+            fs::File::open(entry.path()).is_ok_and(|directory| {
+                flock(directory, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK)
+            })
+        };
+        let bases = [Path::new(MOUNT_POINT).join(OURS), TABLES.into(), BPFFS_TABLES_DIR.into()];
+        let listings = bases.iter().filter_map(|base| fs::read_dir(base.join(owner)).ok());
+        listings.flatten().flatten().any(is_locked)
+    }
+
     /// The directory of this heddle's pins.
     pub fn path(&self) -> &Path {
         &self.root_dir

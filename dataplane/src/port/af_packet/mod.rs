@@ -8,6 +8,7 @@
 mod fanout;
 mod filter;
 mod receive;
+mod ring;
 pub mod socket;
 mod system;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 use receive::{ReadCounts, ReceiveBuffers};
+pub use ring::TransmitRing;
 use socket::{Frames, Socket};
 pub use transmitter::Transmitter;
 
@@ -47,6 +49,7 @@ pub struct Queue {
     received_since_drop_check: usize,
     link_state: LinkState,
     capabilities: Capabilities,
+    ring: Option<TransmitRing>,
 }
 
 /// The device's state, as socket errors report it.
@@ -70,7 +73,15 @@ impl Queue {
             received_since_drop_check: 0,
             link_state: LinkState::Up,
             capabilities: uso::capabilities(),
+            ring: None,
         }
+    }
+
+    /// Sends the frames that the socket refuses as too long through a ring on the same device. The
+    /// pipeline must then enforce the device's MTU.
+    #[must_use]
+    pub fn with_ring(self, ring: TransmitRing) -> Self {
+        Self { ring: Some(ring), ..self }
     }
 
     /// Receives up to `limit` frames, and counts those that are dropped.
@@ -157,9 +168,12 @@ impl Port for Queue {
         if self.socket.frames() == Frames::Groups {
             return drop_all(pool, packets);
         }
-        let Self { socket, link_state, .. } = self;
+        let Self { socket, link_state, ring, .. } = self;
         coalesce::transmit(pool, packets, |messages| {
-            let result = system::send(socket.as_fd(), messages);
+            let result = match (system::send(socket.as_fd(), messages), ring.as_mut(), messages) {
+                (Err(Errno::MSGSIZE), Some(ring), [first, ..]) => ring.send(first).map(|()| 1),
+                (result, ..) => result,
+            };
             if matches!(result, Err(Errno::NETDOWN | Errno::NXIO)) {
                 *link_state = LinkState::Draining;
             }

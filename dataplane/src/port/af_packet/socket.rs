@@ -158,14 +158,37 @@ impl AsFd for Socket {
     }
 }
 
+/// Keeps a device in promiscuous and all-multicast mode until it is dropped or the process ends.
+/// The kernel counts such requests, so those of other programs are not affected.
+#[derive(Debug)]
+pub struct Promiscuity {
+    _socket: OwnedFd,
+}
+
+impl Promiscuity {
+    /// Requests both modes of a device in the calling thread's namespace.
+    pub fn request(index: u32) -> Result<Self, SocketError> {
+        let to_error = |step| move |source| SocketError { index, step, source };
+        let socket = create().map_err(to_error("socket"))?;
+        for mode in [libc::PACKET_MR_PROMISC, libc::PACKET_MR_ALLMULTI] {
+            system::add_membership(&socket, index, mode)
+                .map_err(to_error("PACKET_ADD_MEMBERSHIP"))?;
+        }
+        Ok(Self { _socket: socket })
+    }
+}
+
+/// Creates a packet socket with protocol zero, which receives nothing until it is bound.
+pub(super) fn create() -> Result<OwnedFd, Errno> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
+}
+
 /// Opens a packet socket and binds it to the device, with a filter that drops every frame until the
 /// caller replaces it.
 fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let to_error = |step| move |source| SocketError { index, step, source };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    // With protocol zero, the socket receives nothing until it is bound.
-    let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
-        .map_err(to_error("socket"))?;
+    let fd = create().map_err(to_error("socket"))?;
     let socket = Socket { fd: Arc::new(fd), frame_filter: options.frames };
     enable_metadata(&socket).map_err(to_error("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)

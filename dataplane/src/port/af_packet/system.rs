@@ -114,9 +114,28 @@ pub(super) fn add_membership(socket: impl AsFd, index: u32, kind: c_int) -> Resu
 /// # Errors
 /// The kernel's error; `ENODEV` if there is no such device.
 pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
+    bind_to_protocol(socket, index, libc::ETH_P_ALL)
+}
+
+/// Like [`bind`], for a socket that receives nothing.
+pub(super) fn bind_for_transmit(socket: impl AsFd, index: u32) -> Result<(), Errno> {
+    bind_to_protocol(socket, index, 0)
+}
+
+/// Gives the socket a transmit ring whose slots start with a `struct tpacket2_hdr`.
+pub(super) fn create_transmit_ring(
+    socket: impl AsFd,
+    request: &libc::tpacket_req,
+) -> Result<(), Errno> {
+    set_packet_option(&socket, libc::PACKET_VERSION, libc::tpacket_versions::TPACKET_V2 as c_int)?;
+    // SAFETY: the request holds no pointer.
+    unsafe { set(socket, libc::SOL_PACKET, libc::PACKET_TX_RING, request) }
+}
+
+fn bind_to_protocol(socket: impl AsFd, index: u32, protocol: c_int) -> Result<(), Errno> {
     let mut address = zeroed_address();
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(|_| Errno::INVAL)?;
-    address.sll_protocol = u16::try_from(libc::ETH_P_ALL).map_err(|_| Errno::INVAL)?.to_be();
+    address.sll_protocol = u16::try_from(protocol).map_err(|_| Errno::INVAL)?.to_be();
     address.sll_ifindex = index.cast_signed();
     let fd = socket.as_fd().as_raw_fd();
     let len = length_of(&address);

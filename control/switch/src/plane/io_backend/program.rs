@@ -3,10 +3,12 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
+use netdev::ethtool::MERGING;
 use netdev::netlink::Link;
 use netdev::xdp::{self, Program, Rule};
 
 use super::{IoBackendError, OpenRequest};
+use crate::plane::device_settings::{Located, turn_off};
 use crate::plane::offloads::DisabledOffloads;
 
 /// An attached XDP program. A new one has no rules, so frames pass to the kernel until sockets
@@ -23,7 +25,7 @@ pub(super) struct AttachedProgram {
 
 impl AttachedProgram {
     /// Attaches the program, or adopts the previous process's, which feeds the `inherited` sockets.
-    /// Without `rules` it redirects every frame. An error leaves the device unchanged.
+    /// Without `rules` it redirects every frame.
     pub(super) fn new(
         request: &OpenRequest<'_>,
         link: &Link,
@@ -33,6 +35,8 @@ impl AttachedProgram {
     ) -> Result<Self, IoBackendError> {
         let pins = request.resources.pins()?;
         let is_own_device = request.is_own_device;
+        let settings = &request.resources.device_settings;
+        let device = Located::new(request.netns, link)?;
         request.netns.run(|| {
             let load = if rules.is_some() { Program::load_with_rules } else { Program::load };
             let mut program = Box::new(load(pins, link.index)?);
@@ -45,11 +49,10 @@ impl AttachedProgram {
             }
             // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's
             // end, so tags are already in the frame.
-            let mut offloads = (!is_own_device)
-                .then(|| DisabledOffloads::disable_vlan_stripping(link, is_adopted))
+            let offloads = (!is_own_device)
+                .then(|| DisabledOffloads::disable_vlan_stripping(settings, device, is_adopted))
                 .transpose()?;
-            let (mode, skb_reason) = attach(&mut program, link, allows_skb, offloads.as_mut())
-                .inspect_err(|_| offloads.iter().for_each(DisabledOffloads::restore))?;
+            let (mode, skb_reason) = attach(&mut program, link, allows_skb, !is_own_device)?;
             Ok(Self { program, mode, skb_reason, disabled_offloads: offloads, is_adopted })
         })?
     }
@@ -60,7 +63,6 @@ impl AttachedProgram {
         if !self.is_adopted {
             self.program.detach()?;
         }
-        self.disabled_offloads.iter().for_each(DisabledOffloads::restore);
         Ok(())
     }
 }
@@ -70,7 +72,7 @@ fn attach(
     program: &mut Program,
     link: &Link,
     allows_skb: bool,
-    off: Option<&mut DisabledOffloads>,
+    may_change_offloads: bool,
 ) -> Result<(xdp::Mode, Option<String>), IoBackendError> {
     if allows_skb && program.has_earlier() {
         // Keep the adopted program's attach mode: changing it would briefly leave the device
@@ -83,7 +85,8 @@ fn attach(
     // mlx5 and gve refuse native XDP while LRO or hardware GRO is on. Other drivers disable these
     // offloads themselves.
     if matches!(outcome, Err(xdp::Error::Attach { .. }))
-        && off.map_or(Ok(false), |off| off.disable_merging(link))?
+        && may_change_offloads
+        && turn_off(link, &MERGING)?
     {
         outcome = program.attach(Some(xdp::Mode::Driver));
     }

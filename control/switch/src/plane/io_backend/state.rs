@@ -45,7 +45,7 @@ pub enum IoBackend {
         meters: Vec<Arc<Meter>>,
         /// The frames reserved for the fill rings.
         fill: Grant,
-        /// The offloads that were disabled on the device.
+        /// Set if receive offloads were disabled on the device.
         off: Option<DisabledOffloads>,
         /// Why this backend was chosen.
         why: BackendReason,
@@ -157,17 +157,13 @@ impl IoBackend {
         })
     }
 
-    /// Detaches the XDP programs and restores the offloads. Queues that workers still hold get no
-    /// more frames. `netns` is `None` if the namespace is gone; then only the pins are removed.
+    /// Detaches the XDP programs. Queues that workers still hold get no more frames.
+    /// `netns` is `None` if the namespace is gone; then only the pins are removed.
     pub(in crate::plane) fn stop(self, netns: Option<&Netns>) -> Result<(), IoBackendError> {
         match (self, netns) {
-            (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
-                // Detach the program before restoring offloads: drivers refuse LRO while an XDP
-                // program is attached.
-                let result = program.map_or(Ok(()), |(program, _)| program.detach());
-                off.iter().for_each(DisabledOffloads::restore);
-                result
-            })??),
+            (Self::Xdp { program: Some((program, _)), .. }, Some(netns)) => {
+                Ok(netns.run(|| program.detach())??)
+            }
             (Self::Xdp { program: Some((program, _)), .. }, None) => Ok(program.abandon()?),
             // Stop every device, even if one fails.
             (Self::Lower { devices, .. }, _) => {
@@ -222,11 +218,10 @@ impl IoBackend {
                 });
                 (!is_current).then_some("its lower devices have changed")
             }
-            // If AF_XDP failed earlier and the MTU has shrunk, reopen the port: native XDP and
-            // zero-copy may now be available.
-            sockets => (matches!(sockets.reason(), BackendReason::NoXdp(_))
-                && now.mtu < before.mtu)
-                .then_some(MTU_REASON),
+            // If AF_XDP failed earlier, native XDP and zero-copy may now be available.
+            sockets if !matches!(sockets.reason(), BackendReason::NoXdp(_)) => None,
+            _ if now.up && !before.up => Some("its device is up"),
+            _ => (now.mtu < before.mtu).then_some(MTU_REASON),
         }
     }
 

@@ -12,7 +12,6 @@ use crate::plane::device::DeviceError;
 use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenRequest};
 use crate::plane::offload::vxlan;
-use crate::plane::offloads::DisabledOffloads;
 use crate::plane::port_error::PortError;
 use crate::plane::port_spec::PortSpec;
 use crate::plane::private_netns::PortLinkEvents;
@@ -28,6 +27,7 @@ impl Port {
             Device::Waiting { left, .. } => left.take().is_some(),
             _ => false,
         };
+        self.prepare_device(plane);
         let result = match &plane.inherited {
             Some(inherited) if self.spec != PortSpec::Memory => {
                 inherited.adopt(&self.spec, PortQueues::new(plane, self))
@@ -147,9 +147,10 @@ impl Port {
         } else if check.has_changed_queues(&self.device) {
             self.rebind(plane, "the queue count of its device has changed")?;
         }
-        if had_carrier && !self.has_carrier() {
+        if self.has_lost_carrier(plane, events) || had_carrier && !self.has_carrier() {
             plane.mac_table.schedule_flush(self.id());
         }
+        self.leave_lost_netns();
         self.refresh(plane)
     }
 
@@ -177,8 +178,7 @@ impl Port {
         self.closed_stats = self.sockets();
         let old_device =
             std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
-        let Device::Driven { link, drive: IoBackend::Xdp { program, off, fill, .. }, .. } =
-            old_device
+        let Device::Driven { link, drive: IoBackend::Xdp { program, fill, .. }, .. } = old_device
         else {
             return Ok(());
         };
@@ -187,12 +187,7 @@ impl Port {
         if let Device::Waiting { left, .. } = &mut self.device {
             *left = hold_previous_program(&plane.resources, &netns, &link);
         }
-        self.retry(plane)?;
-        match &mut self.device {
-            Device::Driven { drive: IoBackend::Xdp { off: adopted, .. }, .. } => *adopted = off,
-            _ => _ = netns.run(|| off.iter().for_each(DisabledOffloads::restore)),
-        }
-        Ok(())
+        self.retry(plane)
     }
 
     /// Completes a hot restart after the old process has exited: adopts the XDP program, and

@@ -1,4 +1,5 @@
-//! Maps the single element of a BPF array into the process's memory.
+//! Maps a kernel object into the process's memory: the single element of a BPF array, or a packet
+//! socket's ring.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -11,10 +12,10 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 /// # Safety
 /// The type must consist of atomic integers, so that any bytes are valid and the kernel may change
 /// them at any time.
-pub(super) unsafe trait Atomics: Sync {}
+pub(crate) unsafe trait Atomics: Sync {}
 
 #[derive(derive_more::Debug)]
-pub(super) struct Mapping<T: Atomics>(NonNull<T>);
+pub(crate) struct Mapping<T: Atomics>(NonNull<T>);
 
 // SAFETY: the mapping consists of atomics, and belongs to no thread.
 unsafe impl<T: Atomics> Send for Mapping<T> {}
@@ -22,12 +23,13 @@ unsafe impl<T: Atomics> Send for Mapping<T> {}
 unsafe impl<T: Atomics> Sync for Mapping<T> {}
 
 impl<T: Atomics> Mapping<T> {
-    pub(super) fn new(array: BorrowedFd<'_>) -> io::Result<Self> {
+    pub(crate) fn new(object: BorrowedFd<'_>) -> io::Result<Self> {
         let bytes = size_of::<T>();
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
-        // refuses one that is longer than the array.
-        let base = unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, array, 0) }?;
+        // refuses one that is longer than the object.
+        let base =
+            unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, object, 0) }?;
         Ok(Self(NonNull::new(base.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
     }
 }

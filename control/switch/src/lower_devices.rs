@@ -1,14 +1,13 @@
-//! Finds the devices that a namespace's own stack depends on.
+//! Finds the devices below a bond, a bridge, a VLAN or a macvlan device.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use netdev::netlink::Link;
 
-/// The indices of the devices that have one of the `addresses`, or carry a device that has one,
-/// each with such an address. A bridge's or bond's members carry it, and so does the parent of a
-/// VLAN or macvlan device.
-pub(super) fn used_devices(links: &[Link], addresses: &[(u32, IpAddr)]) -> BTreeMap<u32, IpAddr> {
+/// Extends a list of devices, each an index with a value, by the devices that carry them. Those
+/// inherit the value. A bridge's or bond's members carry it, and so does the parent of a VLAN or
+/// macvlan device.
+pub(crate) fn with_lower_devices<T: Copy>(links: &[Link], uppers: &[(u32, T)]) -> BTreeMap<u32, T> {
     let mut lower_devices: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for link in links {
         if let Some(master) = link.master {
@@ -21,11 +20,11 @@ pub(super) fn used_devices(links: &[Link], addresses: &[(u32, IpAddr)]) -> BTree
         }
     }
     let mut used = BTreeMap::new();
-    let mut pending = addresses.to_vec();
-    while let Some((index, address)) = pending.pop() {
-        used.insert(index, address);
+    let mut pending = uppers.to_vec();
+    while let Some((index, value)) = pending.pop() {
+        used.insert(index, value);
         let lower = lower_devices.remove(&index).unwrap_or_default();
-        pending.extend(lower.into_iter().map(|lower| (lower, address)));
+        pending.extend(lower.into_iter().map(|lower| (lower, value)));
     }
     used
 }
@@ -35,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_marks_the_devices_below_it_but_not_a_veth_peer() {
+    fn a_stack_has_the_devices_below_but_not_a_veth_peer() {
         let link = |index, kind: &str, master, lower| Link {
             index,
             kind: Some(kind.to_owned()),
@@ -50,7 +49,7 @@ mod tests {
             link(4, "veth", None, Some(3)),
             link(5, "vlan", None, Some(2)),
         ];
-        let used = used_devices(&links, &[(1, [192, 0, 2, 1].into())]);
+        let used = with_lower_devices(&links, &[(1, ())]);
         assert_eq!(Vec::from_iter(used.into_keys()), [1, 2, 3]);
     }
 }
