@@ -28,7 +28,7 @@ macro_rules! guests {
 
 mod default {
     guests! {
-        igb(Newest, Igb, Two): overlay, after_setup, parent, restarts;
+        igb(Newest, Igb, Two): overlay, after_setup, parent, restarts, bridge_auto, example_two_cards;
         virtio(Newest, Virtio, Two): after_setup, parent, restarts, offload;
     }
 }
@@ -55,6 +55,18 @@ mod full {
             published_af_xdp, parent_af_xdp, one_queue_two_workers, queue_count_changes;
         newest_e1000e(Newest, E1000e, Two): service_added, parent;
         newest_vmxnet3(Newest, Vmxnet3, Two): service_added, parent;
+        switch_igb(Newest, Igb, Two):
+            bridge_af_xdp, bridge_af_packet, bridge_one_queue_auto, bridge_one_queue_af_xdp,
+            bridge_one_queue_af_packet, bridge_jumbo_auto, bridge_jumbo_af_xdp, bridge_jumbo_af_packet,
+            bridge_without_lan_key, cards_restored, example_link, example_vip;
+        switch_virtio(Newest, VirtioIommu, Two):
+            bridge_auto, bridge_af_xdp, bridge_af_packet, bridge_one_queue_auto, bridge_one_queue_af_xdp,
+            bridge_one_queue_af_packet, bridge_jumbo_auto, bridge_jumbo_af_xdp, bridge_jumbo_af_packet,
+            cards_restored, example_two_cards, example_link, example_vip;
+        switch_vmxnet3(Newest, Vmxnet3, Two):
+            bridge_auto, bridge_af_xdp, bridge_af_packet, bridge_one_queue_auto, bridge_one_queue_af_xdp,
+            bridge_one_queue_af_packet, bridge_jumbo_auto, bridge_jumbo_af_xdp, bridge_jumbo_af_packet,
+            cards_restored;
         newest_four_cpus(Newest, Virtio, Four): pinned;
         newest_two_nodes(Newest, Igb, TwoNodes): pinned_on_node, pinned_in_affinity, pinned_in_cpuset;
 
@@ -67,7 +79,7 @@ mod full {
 
         linux_6_1_igb(Linux6_1, Igb, Two):
             overlay, parent, restarts, jumbo_parent, vlan_parent, queue_count_changes, parent_offload,
-            ipvlan;
+            ipvlan, bridge_auto, bridge_af_xdp;
         linux_6_1_virtio(Linux6_1, Virtio, Two):
             service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published_af_xdp, bond_active_backup,
             published, ipv6_published, jumbo_published, jumbo_af_xdp_refused, bond_published,

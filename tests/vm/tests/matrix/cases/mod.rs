@@ -8,7 +8,9 @@ macro_rules! cases {
 }
 
 mod basic;
+mod bridge;
 mod esp;
+mod examples;
 mod offload;
 mod pinning;
 mod queues;
@@ -17,7 +19,9 @@ mod stacked;
 mod variants;
 
 pub(crate) use basic::*;
+pub(crate) use bridge::*;
 pub(crate) use esp::*;
+pub(crate) use examples::*;
 pub(crate) use offload::*;
 pub(crate) use pinning::*;
 pub(crate) use queues::*;

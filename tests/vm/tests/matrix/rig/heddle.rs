@@ -14,6 +14,7 @@ pub(crate) struct Heddle<'a>(Shell<'a>);
 /// A row of `heddle show ports`.
 #[derive(Debug, Deserialize)]
 struct Port {
+    name: String,
     kind: String,
     state: String,
     io: Option<String>,
@@ -90,6 +91,22 @@ impl<'a> Heddle<'a> {
         Ok([port.io, port.reason].into_iter().flatten().collect::<Vec<_>>().join(", but "))
     }
 
+    /// Waits until the I/O mode of the port `name` satisfies `is_expected`.
+    #[track_caller]
+    pub(crate) fn expect_io(&self, name: &str, is_expected: impl Fn(&str) -> bool) {
+        eventually(|| {
+            let ports: Vec<Port> = self.show("ports");
+            let io =
+                ports.iter().find(|port| port.name == name).and_then(|port| port.io.as_deref());
+            if io.is_some_and(&is_expected) { Ok(()) } else { Err(format!("{name}: {ports:?}")) }
+        });
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_zero_copy(&self, name: &str) {
+        self.expect_io(name, is_zero_copy);
+    }
+
     pub(crate) fn workers(&self) -> Vec<Worker> {
         self.show("workers")
     }
@@ -124,4 +141,10 @@ impl<'a> Heddle<'a> {
     fn wait_for_exit(&self) {
         self.0.wait_for("! kill -0 $(cat /tmp/heddle/pid)");
     }
+}
+
+/// Whether the I/O mode is zero-copy. The explanation that follows the mode in parentheses is
+/// ignored.
+pub(super) fn is_zero_copy(mode: &str) -> bool {
+    mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use vm::echo;
 
+use super::heddle::is_zero_copy;
 use super::shell::Shell;
 use super::{Guest, Heddle, eventually};
 
@@ -263,12 +264,6 @@ impl<'a> Lan<'a> {
     fn with_prefix(&self, address: IpAddr) -> String {
         format!("{address}/{}", if self.family == Family::V4 { 24 } else { 64 })
     }
-}
-
-/// Whether the I/O mode is zero-copy. The explanation that follows the mode in parentheses is
-/// ignored.
-fn is_zero_copy(mode: &str) -> bool {
-    mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }
 
 fn require_mode(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {

@@ -7,10 +7,11 @@
 //!                          eth2 ──────── tap2 ─┘
 //! ```
 //!
-//! `eth0` and `eth1` are the NIC under test; only bonds use `eth1`. The kernel that runs the tests
+//! `eth0` and `eth1` are the NIC under test; bonds and switches use `eth1`. The kernel that runs the tests
 //! may lack VLANs, IPIP and ESP. For those the peer is a namespace in the guest, behind the virtio
 //! NIC `eth2`.
 
+mod cables;
 mod guest;
 mod heddle;
 mod lan;
@@ -24,12 +25,16 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub(crate) use cables::{Cables, PORTS, Sent, describe};
 pub(crate) use guest::Guest;
 pub(crate) use heddle::Heddle;
 pub(crate) use lan::{Family, Lan};
 pub(crate) use machine::{Cpus, Kernel, Machine, Nic};
 pub(crate) use session::Session;
 pub(crate) use shell::HANDSHAKES;
+
+/// The time after which a wait fails.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `case` in a guest of type `machine`. The previous test's guest is reused if it has the same
 /// type and that test passed.
@@ -47,10 +52,10 @@ pub(crate) fn run(name: &str, machine: Machine, case: fn(&Guest)) {
     *previous = Some(guest);
 }
 
-/// Repeats `attempt` until it succeeds. Panics with its last error after a minute.
+/// Repeats `attempt` until it succeeds. Panics with its last error after [`TIMEOUT`].
 #[track_caller]
 pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt() {
             Ok(value) => return value,

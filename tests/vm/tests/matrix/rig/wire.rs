@@ -41,5 +41,5 @@ pub(super) const RESET_SCRIPT: &str = "
     ip link delete overlay 2>/dev/null || true
     ip link delete wire 2>/dev/null || true
     ip link add wire address 02:00:00:00:00:01 up type bridge mcast_snooping 0
-    for tap in tap0 tap1 tap2; do ip link set $tap mtu 9000 master wire up; done
+    for tap in tap0 tap1 tap2; do ip -4 address flush dev $tap; ip link set $tap mtu 9000 master wire up; done
     for tap in tap0 tap1; do ip link set $tap type bridge_slave isolated on; done";
