@@ -84,6 +84,10 @@ fn a_port_that_drops_nearly_everything_is_named_until_it_forwards() {
 fn devices_that_are_missing_or_lack_a_carrier_or_the_mtu_are_named() {
     let empty = Testbed::empty();
     let [host, other] = ["host", "other"].map(|name| empty.add_namespace(name));
+    // Anti-spoofing would report the IPv6 messages of the cables' ends.
+    for netns in [&host, &other] {
+        netns.sh("echo 1 >/proc/sys/net/ipv6/conf/default/disable_ipv6");
+    }
     let port = |name: &str, keys: &str| {
         format!("[[port]]\nnetwork = \"n\"\nname = \"{name}\"\nkind = \"device\"\n{keys}\n")
     };
