@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use dataplane::ids::{MacAddr, PortId, SegmentId};
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::wire::ipv6;
 
@@ -14,10 +14,9 @@ use super::evaluate::Tuple;
 use super::find_flow;
 use crate::context::state::WorkerState;
 use crate::packet::address::{Address, Socket};
-use crate::packet::proxy_option::ProxyOption;
+use crate::packet::proxy_option::{ProxyOption, UNVERIFIED_LINK_LOCAL};
 use crate::tables::Tables;
 use crate::tables::conntrack::Connection;
-use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 
 /// Sets the client of a received packet's `tuple`, if the packet is from a proxy. An entry of that
@@ -80,30 +79,20 @@ fn named_client(
     let is_from_host = packet.data().get(6..12) == Some(&gateway.0)
         && !row.services.as_ref()?.is_vip(source)
         && !is_endpoint(source);
-    let mut client = option.client();
-    // On another link, any machine can take the link-local address of an endpoint or a gateway.
-    if !option.is_via(link_local(gateway)) && is_own_link_local(tables, segment, client.address) {
-        client.address = IpAddr::V6(ANONYMOUS_LINK_LOCAL).into();
-    }
-    // So it can take an endpoint's other addresses, if the host does not route them to the network.
-    if is_endpoint(client.address) && !tables.host.routes_to(segment, client.address) {
-        client.address = Address::UNSPECIFIED;
-    }
-    is_from_host.then_some(client)
+    let client = option.client();
+    // A machine on another link can have an endpoint's address, or a gateway's link-local one.
+    let address = match IpAddr::from(client.address) {
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+            let mut gateways = tables.segments.iter().filter_map(|row| row.gateway.as_deref());
+            let is_taken =
+                is_endpoint(client.address) || gateways.any(|other| other.owns(ip.into()));
+            let is_unverified = is_taken && !option.is_via(ipv6::link_local(gateway));
+            IpAddr::V6(if is_unverified { UNVERIFIED_LINK_LOCAL } else { ip })
+        }
+        _ if is_endpoint(client.address) && !tables.host.routes_to(segment, client.address) => {
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+        }
+        ip => ip,
+    };
+    is_from_host.then(|| Socket { address: Address::from(address), ..client })
 }
-
-/// Whether an address is the link-local one of a gateway, or of an endpoint of this network.
-fn is_own_link_local(tables: &Tables, segment: SegmentId, address: Address) -> bool {
-    let [.., a, b, c, _, _, d, e, f] = address.to_v6();
-    let mac = MacAddr([a ^ 2, b, c, d, e, f]);
-    let mut gateways = tables.segments.iter().filter_map(|row| row.gateway.as_deref());
-    link_local(mac) == address
-        && (Key::new(segment, mac).and_then(|key| tables.stations.find(key)).is_some()
-            || gateways.any(|gateway| gateway.mac == mac))
-}
-
-fn link_local(mac: MacAddr) -> Address {
-    Address::v6(ipv6::link_local(mac).octets())
-}
-
-const ANONYMOUS_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);

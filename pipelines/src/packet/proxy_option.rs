@@ -6,7 +6,7 @@
 //! fragment header. Both have the experimental type 30 (RFC 4727), which receivers skip. The proxy
 //! sends with the highest hop limit, which a forwarded packet cannot have (RFC 5082).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::{ipv4, ipv6, protocol};
@@ -18,6 +18,10 @@ use crate::packet::headers::{header_at, layer3};
 
 /// The TTL or hop limit of a packet whose option counts.
 pub const HOP_LIMIT: u8 = u8::MAX;
+
+/// What rules see of a client with an endpoint's or a gateway's link-local address, unless it has
+/// connected to the link-local address of the backend's gateway, and so is on that link.
+pub const UNVERIFIED_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 
 /// The option's data.
 #[derive(
@@ -93,8 +97,8 @@ impl ProxyOption {
     }
 
     /// Whether the client has connected to this link-local address.
-    pub(crate) fn is_via(self, local: Address) -> bool {
-        self.interface_id.get() == local.low
+    pub(crate) fn is_via(self, local: Ipv6Addr) -> bool {
+        self.interface_id.get() == Address::v6(local.octets()).low
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use base::privileges::{SandboxProfile, confine};
 use dataplane::wire::protocol;
 use pipelines::packet::proxy_option::ProxyOption;
+use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
 use tokio::io::{Interest, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -235,7 +236,10 @@ async fn relay_udp_client(
     loop {
         tokio::select! {
             Some(datagram) = datagrams.recv() => {
-                upstream.send(&datagram).await?;
+                match upstream.send(&datagram).await {
+                    Err(error) if is_path_mtu_report(&error) => upstream.send(&datagram).await?,
+                    result => result?,
+                };
             }
             ready = upstream.readable() => {
                 ready?;
@@ -243,12 +247,19 @@ async fn relay_udp_client(
                     // A reply that finds the socket's buffer full is dropped.
                     Ok((reply, ())) => _ = datagram::send(&socket, &reply, client),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Err(error) if is_path_mtu_report(&error) => {}
                     Err(error) => return Err(error),
                 }
             }
             () = sleep(UDP_IDLE_TIMEOUT) => return Ok(()),
         }
     }
+}
+
+/// Whether an error may only report that an earlier datagram exceeded the path MTU. The kernel
+/// fragments the following ones.
+fn is_path_mtu_report(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::MSGSIZE)
 }
 
 fn read_datagram<T>(

@@ -57,11 +57,14 @@ impl Flows {
         self.socket.send(b"?").unwrap();
     }
 
-    /// Sends segmented and fragmented packets.
+    /// Sends segmented and fragmented packets. Path MTU discovery may cost the first datagram.
     fn assert_carry_large_packets(&self) {
         send_verified(&self.stream, &self.stream, 1 << 20);
-        self.socket.send(&[7; 4000]).unwrap();
-        self.socket.recv(&mut [0; 67]).unwrap();
+        self.socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        wait_until("a fragmented datagram is answered", || {
+            self.socket.send(&[7; 4000]).unwrap();
+            self.socket.recv(&mut [0; 67]).is_ok()
+        });
     }
 }
 
@@ -161,7 +164,7 @@ fn rules_judge_a_client_of_an_ip_version_that_the_backend_lacks() {
         let rules = format!("acl = \"deny any from {}; allow any\"", CLIENT[other]);
         testbed.reload(plan(&rules, &service));
         flows.send();
-        flows.assert_denied(&testbed, "@internet");
+        flows.assert_logged(&testbed, Denied, "@internet");
     }
 }
 
@@ -257,8 +260,17 @@ fn rules_judge_the_client_of_another_hosts_proxy() {
         round_trip(&mut flows.stream);
         set_rules(&mut testbed, ONLY_HOST);
         flows.send();
-        flows.assert_denied(&testbed.on(1), "@internet");
+        flows.assert_logged(&testbed.on(1), Denied, "@internet");
     }
+}
+
+/// Sends an IPv4 datagram with the proxy's option, which names the external client's IPv6 address.
+fn send_as_proxy(sender: &Container, server: SocketAddr) {
+    let option = ProxyOption::new(SocketAddr::new(ip(CLIENT[1]), 67), ip(HOST[1])).unwrap();
+    let socket = sender.connect_udp(server, TIMEOUT);
+    socket.set_ttl(HOP_LIMIT.into()).unwrap();
+    set_ipv4_options(&socket, &option.to_ipv4_options()).unwrap();
+    socket.send(b"?").unwrap();
 }
 
 #[test]
@@ -267,7 +279,6 @@ fn only_the_proxy_can_name_a_client() {
     let rules = format!("acl = \"allow any from {}; deny any from @host\"", CLIENT[1]);
     let plan = plan(&rules, &service(backend, json!({}))).network("other", "").port("c", "");
     let (testbed, client) = start(plan);
-    let option = ProxyOption::new(SocketAddr::new(ip(CLIENT[1]), 67), ip(HOST[1])).unwrap();
     let senders = [
         (&client, published(HOST[0])),
         (testbed.container("b"), SocketAddr::new(backend, ECHO_PORT)),
@@ -275,13 +286,25 @@ fn only_the_proxy_can_name_a_client() {
         (testbed.container("c"), published(HOST[0])),
     ];
     for (count, (sender, server)) in (1..).zip(senders) {
-        let socket = sender.connect_udp(server, TIMEOUT);
-        socket.set_ttl(HOP_LIMIT.into()).unwrap();
-        set_ipv4_options(&socket, &option.to_ipv4_options()).unwrap();
-        socket.send(b"?").unwrap();
+        send_as_proxy(sender, server);
         testbed.wait_for_drops("denied", count);
     }
     Flows::open(&client, published(HOST[1])).assert_answered();
+}
+
+/// With direct server return, no kernel lowers the TTL of a client's packets.
+#[test]
+fn a_client_that_arrives_by_af_xdp_cannot_name_another() {
+    let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true";
+    let service = service(Plan::address_of(1, 2, V4), json!({}));
+    let mut testbed = Testbed::prepare(plan(ONLY_INTERNET, &service).host(underlay));
+    let client = testbed.add_namespace("client");
+    connect_client(testbed.host(), &client);
+    testbed.launch_and_wait();
+    wait_until("the packet is dropped", || {
+        send_as_proxy(&client, published(HOST[0]));
+        testbed.drops("spoofed_ip") > 0
+    });
 }
 
 /// Checks `policy suggest` on a host with Docker Engine and its IPv4 network `net`.

@@ -8,6 +8,7 @@ use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 use model::access::Member;
 use model::{Model, Network, Service};
+use pipelines::packet::proxy_option::UNVERIFIED_LINK_LOCAL;
 use pipelines::tables::policy::{AddressSet, PublishedPorts, Ranges, SharedSet};
 
 use super::zones::{self, own_addresses, ranges_of};
@@ -152,6 +153,7 @@ fn masqueraded_addresses<'m>(
                 .filter(|_| network.vni.is_some())
                 .map(|underlay| underlay.address),
         );
+        addresses.push(UNVERIFIED_LINK_LOCAL.into());
         includes_host |= has_proxy;
         if member.has_other_networks() {
             multihomed.insert((member.peer(), member.container_name()));
