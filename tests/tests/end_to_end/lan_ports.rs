@@ -228,8 +228,9 @@ fn two_lans_are_linked_with_encryption_from_files_alone() {
         host.set_up_with_mtu(NIC, 1500);
         add_addresses(host, NIC, &[address]);
     }
-    let left = add_lan(&first, &hosts[0], "card", 11);
-    let right = add_lan(&second, &hosts[1], "card", 12);
+    let cards = ["left", "right"];
+    let left = add_lan(&first, &hosts[0], cards[0], 11);
+    let right = add_lan(&second, &hosts[1], cards[1], 12);
     let fingerprints = testbeds.map(|testbed| fingerprint(testbed.directory(), "draft.toml"));
     let _switches = [0, 1].map(|own| {
         let (address, fingerprint) = (underlay[1 - own], &fingerprints[1 - own]);
@@ -238,7 +239,7 @@ fn two_lans_are_linked_with_encryption_from_files_alone() {
              [[peer]]\nname = \"far\"\naddress = \"{address}\"\nfingerprint = \"{fingerprint}\"\n\
              [[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 5000\nencrypted = true\n\
              peers = [\"far\"]\n{}",
-            card_toml("card", LAN)
+            card_toml(cards[own], LAN)
         );
         testbeds[own].start_heddle(&hosts[own], MEMORY, &tables)
     });
