@@ -199,7 +199,9 @@ fn a_link_local_client_is_an_endpoint_only_on_its_link() {
 
     let b = testbed.container("b");
     let address = link_local(testbed.link("b").unwrap().mac);
-    b.exec(&format!("ip address replace {address}/64 dev {DEVICE} nodad"));
+    // While that address is tentative, the kernel would choose the global one as the source.
+    b.exec(&format!("ip -6 address flush dev {DEVICE} scope link"));
+    b.exec(&format!("ip address add {address}/64 dev {DEVICE} nodad"));
     let gateway = Plan::address_of(1, 1, V6);
     let device = testbed.host().exec(&format!("ip -brief address show to {gateway}"));
     let gateway_mac = testbed.host().link(device.split(' ').next().unwrap()).unwrap().mac;
