@@ -8,7 +8,7 @@ use tests::hostile::Random;
 use tests::raw::{C_TAG, S_TAG, Tag, build, tagged};
 use tests::{env_number, wait_within};
 
-use crate::rig::{Cables, Guest, PORTS, Sent, TIMEOUT, describe, eventually};
+use crate::rig::{Cables, Guest, Nic, PORTS, Sent, TIMEOUT, describe, eventually};
 
 type Mac = [u8; 6];
 
@@ -38,6 +38,7 @@ pub(super) struct Traffic {
     random: Random,
     mtus: [usize; 3],
     has_priority_tags: bool,
+    outer_tags: &'static [u16],
     /// The LAN of each host.
     hosts: BTreeMap<Mac, usize>,
     /// The hosts that the switch has learned.
@@ -50,7 +51,10 @@ pub(super) struct Traffic {
 impl Traffic {
     pub(super) fn new(guest: &Guest, mtus: [usize; 3], has_priority_tags: bool) -> Self {
         let lan_hosts = |port| (1..=HOSTS_PER_LAN).map(move |number| (mac(port, number), port));
+        // QEMU's vmxnet3 strips a service tag and reports it as a customer tag, also to a bridge.
+        let is_vmxnet3 = guest.machine.nic == Nic::Vmxnet3;
         Self {
+            outer_tags: if is_vmxnet3 { &[C_TAG] } else { &[C_TAG, S_TAG] },
             stage: String::new(),
             cables: Cables::connect(guest),
             random: Random::new(env_number("HEDDLE_SEED", 67)),
@@ -161,7 +165,7 @@ impl Traffic {
             3 => BROADCAST,
             _ => self.random.choose(&groups),
         };
-        let outer_kind = self.random.choose(&[C_TAG, S_TAG]);
+        let outer_kind = self.random.choose(self.outer_tags);
         let tags = [(outer_kind, self.tag_control()), (C_TAG, self.tag_control())];
         let tag_count = self.random.below(tags.len() + 1);
         let mtu = self.mtus[self.hosts[&source]];
