@@ -130,6 +130,12 @@ impl Guest {
         Shell::Wire(self)
     }
 
+    /// Resets the NICs to their state after a boot.
+    pub(crate) fn reload_drivers(&self) {
+        let drivers = format!("{} virtio_net", self.machine.nic.driver());
+        self.host().run(&format!("modprobe --remove {drivers}; modprobe --all {drivers}"));
+    }
+
     /// Connects or disconnects the cable of a NIC.
     pub(crate) fn set_carrier(&self, device: &str, on: bool) {
         writeln!(&self.monitor, "set_link {device} {}", if on { "on" } else { "off" }).unwrap();

@@ -101,8 +101,6 @@ const CREATE_BRIDGE: &str = "ip link add upper up type bridge
 
 fn compare(guest: &Guest, setup: Setup) {
     prepare_cards(guest, setup);
-    // A bridge leaves LRO off when it releases a member.
-    let has_lro = guest.host().run("ethtool -k eth0").contains("large-receive-offload: on");
     guest.host().run(CREATE_BRIDGE);
     run_rounds(guest, setup, "the bridge", |event| {
         if let Event::Crash = event {
@@ -110,10 +108,11 @@ fn compare(guest: &Guest, setup: Setup) {
         }
     });
     guest.host().run("ip link delete upper");
-    if has_lro {
-        guest.host().run("ethtool -K eth0 lro on; ethtool -K eth1 lro on");
-    }
 
+    // Both switches start with unused cards. A bridge leaves LRO off, and its jumbo frames leave
+    // virtio-net with receive buffers that lack room for XDP.
+    guest.reload_drivers();
+    prepare_cards(guest, setup);
     let before = card_settings(guest);
     let mut heddle = Some(Heddle::start(guest, &setup.toml()));
     run_rounds(guest, setup, "heddle", |event| {
