@@ -206,7 +206,13 @@ impl IoBackend {
         now: &Link,
     ) -> Option<&'static str> {
         const MTU_REASON: &str = "the MTU of its device has changed";
+        const UP_REASON: &str = "its device is up";
+        let has_come_up = now.up && !before.up;
         match self {
+            // vmxnet3 stops running its program when it is set down, and still reports it.
+            Self::Xdp { mode: af_xdp::Mode::Copy, .. } if has_come_up && now.kind.is_none() => {
+                Some(UP_REASON)
+            }
             Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU_REASON),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
@@ -220,7 +226,7 @@ impl IoBackend {
             }
             // If AF_XDP failed earlier, native XDP and zero-copy may now be available.
             sockets if !matches!(sockets.reason(), BackendReason::NoXdp(_)) => None,
-            _ if now.up && !before.up => Some("its device is up"),
+            _ if has_come_up => Some(UP_REASON),
             _ => (now.mtu < before.mtu).then_some(MTU_REASON),
         }
     }

@@ -146,7 +146,12 @@ fn run_rounds(guest: &Guest, setup: Setup, switch: &str, mut cause: impl FnMut(E
     traffic.stage = format!("{switch}, at its start");
     traffic.wait_for_links();
     traffic.check_round();
+    // QEMU's vmxnet3 loses jumbo frames after it has been set down, also in a bridge.
+    let can_be_set_down = guest.machine.nic != Nic::Vmxnet3 || setup.mtu == 1500;
     for event in EVENTS {
+        if matches!(event, Event::CardSetDown) && !can_be_set_down {
+            continue;
+        }
         traffic.stage = format!("{switch}, after {event:?}");
         cause(event);
         match event {
