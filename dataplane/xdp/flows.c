@@ -33,8 +33,9 @@ struct verdict {
 
 enum { ADDRESS_BITS = (1 << 20) - 1 };
 
-/* One tick of the coarse clock, plus the rounding of `stamp`. A verdict from before the tc program was attached is never consumed. */
-#define VERDICT_LIFETIME_NS 13000000
+/* A verdict from before the tc program was attached must expire. But a packet whose verdict expires is looked up twice, and so can be
+ * counted twice, duplicated or lost. A hypervisor can stop a CPU between the two programs, and the coarse clock can jump by several ticks. */
+#define VERDICT_LIFETIME_NS (SECOND / 2)
 
 SECTION("maps") struct map table = {MAP_ARRAY, 4, sizeof(struct table), 1, MMAPABLE};
 SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdict), 1, 0};
