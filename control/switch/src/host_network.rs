@@ -207,7 +207,7 @@ impl HostUpdater<'_> {
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
-            self.ports.reservations.set_forwards(self.host_network.for_proxy(model, forwards));
+            self.reserve_ports(model, forwards);
             self.choose_xdp_ports(model);
         }
     }
@@ -296,6 +296,11 @@ impl HostUpdater<'_> {
 
     fn update_proxy(&mut self, model: &Model) {
         let forwards = networks::port_forwards(model, self.host_network.routes());
+        self.reserve_ports(model, forwards);
+    }
+
+    fn reserve_ports(&mut self, model: &Model, forwards: Vec<hostnet::Forward>) {
+        self.ports.reservations.snat_clients = self.plane.conntrack.snat_clients.clone();
         self.ports.reservations.set_forwards(self.host_network.for_proxy(model, forwards));
     }
 

@@ -14,10 +14,10 @@ use super::evaluate::Tuple;
 use super::find_flow;
 use crate::context::state::WorkerState;
 use crate::packet::address::{Address, Socket};
-use crate::packet::proxy_option::{ProxyOption, UNVERIFIED_LINK_LOCAL};
-use crate::tables::Tables;
+use crate::packet::proxy_option::{ClientNetwork, ProxyOption, UNVERIFIED_LINK_LOCAL};
 use crate::tables::conntrack::Connection;
 use crate::tables::maps::Neighbor;
+use crate::tables::{Role, Tables};
 
 /// Sets the client of a received packet's `tuple`, if the packet is from a proxy. An entry of that
 /// tuple with another client is ended, so that its verdict is not inherited. Returns false if that
@@ -80,6 +80,13 @@ fn named_client(
         && !row.services.as_ref()?.is_vip(source)
         && !is_endpoint(source);
     let client = option.client();
+    let is_in_network = || match option.network() {
+        Some(ClientNetwork::Local(own)) => {
+            own == segment && !matches!(tables.port(packet.in_port).role, Role::Tunnel(_))
+        }
+        Some(ClientNetwork::Overlay(vni)) => tables.vnis.find(Some(vni)) == Some(segment),
+        None => tables.host.routes_to(segment, client.address),
+    };
     // A machine on another link can have an endpoint's address, or a gateway's link-local one.
     let address = match IpAddr::from(client.address) {
         IpAddr::V6(ip) if ip.is_unicast_link_local() => {
@@ -89,9 +96,7 @@ fn named_client(
             let is_unverified = is_taken && !option.is_via(ipv6::link_local(gateway));
             IpAddr::V6(if is_unverified { UNVERIFIED_LINK_LOCAL } else { ip })
         }
-        _ if is_endpoint(client.address) && !tables.host.routes_to(segment, client.address) => {
-            IpAddr::V6(Ipv6Addr::UNSPECIFIED)
-        }
+        _ if is_endpoint(client.address) && !is_in_network() => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         ip => ip,
     };
     is_from_host.then(|| Socket { address: Address::from(address), ..client })

@@ -8,6 +8,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use dataplane::ids::{SegmentId, Vni};
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::{ipv4, ipv6, protocol};
 use zerocopy::network_endian::{U16, U64};
@@ -32,9 +33,42 @@ pub struct ProxyOption {
     port: U16,
     /// An IPv4 address is mapped.
     address: [u8; 16],
-    /// The lower half of the address that the client has connected to. For a link-local client, it
-    /// identifies the link.
-    interface_id: U64,
+    /// An encoded [`ClientNetwork`], or else the lower half of the address that the client has
+    /// connected to. For a link-local client, that identifies the link.
+    link: U64,
+}
+
+/// The network of a client that is an endpoint. Subnets can overlap, so an address does not tell.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ClientNetwork {
+    /// A network that only the proxy's host has.
+    Local(SegmentId),
+    /// An overlay.
+    Overlay(Vni),
+}
+
+impl ClientNetwork {
+    /// The network with this segment, and with a VNI if it is an overlay.
+    pub fn new(segment: SegmentId, vni: Option<Vni>) -> Self {
+        vni.map_or(Self::Local(segment), Self::Overlay)
+    }
+
+    fn encode(self) -> u64 {
+        match self {
+            Self::Local(segment) => u64::from(LOCAL_TAG) << 32 | u64::from(segment.0),
+            Self::Overlay(vni) => u64::from(OVERLAY_TAG) << 32 | u64::from(vni.to_u32()),
+        }
+    }
+
+    fn decode(word: u64) -> Option<Self> {
+        let number = word & u64::from(u32::MAX);
+        match u32::try_from(word >> 32).ok()? {
+            LOCAL_TAG => Some(Self::Local(SegmentId(number.try_into().ok()?))),
+            OVERLAY_TAG => Vni::new(number.try_into().ok()?).map(Self::Overlay),
+            _ => None,
+        }
+    }
 }
 
 impl ProxyOption {
@@ -45,8 +79,17 @@ impl ProxyOption {
         (!address.is_loopback() && address != local.to_canonical()).then(|| Self {
             port: client.port().into(),
             address: ipv6::mapped(address),
-            interface_id: Address::from(local).low.into(),
+            link: Address::from(local).low.into(),
         })
+    }
+
+    /// The option for a `client` that is known to be an endpoint of `network`.
+    pub fn of_endpoint(client: SocketAddr, network: ClientNetwork) -> Self {
+        Self {
+            port: client.port().into(),
+            address: ipv6::mapped(client.ip()),
+            link: network.encode().into(),
+        }
     }
 
     /// The options of an IPv4 header (RFC 791, 3.1).
@@ -96,11 +139,20 @@ impl ProxyOption {
         Socket { address: Address::v6(self.address), port: self.port.get() }
     }
 
+    pub(crate) fn network(self) -> Option<ClientNetwork> {
+        ClientNetwork::decode(self.link.get())
+    }
+
     /// Whether the client has connected to this link-local address.
     pub(crate) fn is_via(self, local: Ipv6Addr) -> bool {
-        self.interface_id.get() == Address::v6(local.octets()).low
+        self.link.get() == Address::v6(local.octets()).low
     }
 }
+
+/// The upper halves of an encoded [`ClientNetwork`]. Neither a mapped IPv4 address nor an interface
+/// identifier that is derived from a unicast MAC address begins with them.
+const LOCAL_TAG: u32 = 0xffff_fffe;
+const OVERLAY_TAG: u32 = 0xffff_ffff;
 
 const TYPE: u8 = 30;
 const DATA_LEN: u8 = 26;

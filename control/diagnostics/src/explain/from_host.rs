@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use config::OUTSIDE;
 use config::service::BackendTarget;
-use dataplane::ids::MacAddr;
+use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::protocol;
 use hostnet::{HostSetup, firewall};
 use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
-use pipelines::packet::proxy_option::ProxyOption;
+use pipelines::packet::proxy_option::{ClientNetwork, ProxyOption};
 
 use super::host_kernel::KernelVerdict;
 use super::ingress::{IngressFrame, RequestError, build_packet, socket_addresses};
@@ -43,7 +43,8 @@ impl HostKernel<'_> {
         }
         let [client, service] = socket_addresses(flow, [*source, *destination])?;
         let protocol = published_protocol(flow);
-        if let Some(input) = self.build_proxy_frame(flow, [client, service], is_syn) {
+        let option = ProxyOption::new(client, service.ip());
+        if let Some(input) = self.build_proxy_frame(flow, [client, service], option, is_syn) {
             let flow = firewall_flow(protocol, [client, service]);
             let verdict = self.is_live.then(|| KernelVerdict::for_proxy(&flow, &self.setup.device));
             return Ok(Some((input, verdict)));
@@ -77,11 +78,23 @@ impl HostKernel<'_> {
     pub(super) fn proxy_frame_for_endpoint(
         &self,
         flow: &Flow,
-        sockets @ [_, service]: [SocketAddr; 2],
+        port: PortId,
+        sockets @ [client, service]: [SocketAddr; 2],
     ) -> Option<IngressFrame> {
         let mut subnets = self.model.networks.values().flat_map(|network| &network.spec.subnets);
         let is_known = self.is_live || subnets.any(|subnet| subnet.gateway == Some(service.ip()));
-        self.build_proxy_frame(flow, sockets, true).filter(|_| is_known)
+        let is_link_local = matches!(client.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let option = match self.network_of(port).filter(|_| !is_link_local) {
+            Some(network) => Some(ProxyOption::of_endpoint(client, network)),
+            None => ProxyOption::new(client, service.ip()),
+        };
+        self.build_proxy_frame(flow, sockets, option, true).filter(|_| is_known)
+    }
+
+    fn network_of(&self, port: PortId) -> Option<ClientNetwork> {
+        let endpoint = self.model.endpoints.values().find(|endpoint| endpoint.id == port)?;
+        let network = self.model.networks.get(&endpoint.spec.network)?;
+        Some(ClientNetwork::new(network.id, network.vni))
     }
 
     /// The frame that the proxy sends for a client; `None` if it does not serve that one.
@@ -89,6 +102,7 @@ impl HostKernel<'_> {
         &self,
         flow: &Flow,
         [client, service]: [SocketAddr; 2],
+        option: Option<ProxyOption>,
         is_syn: bool,
     ) -> Option<IngressFrame> {
         let protocol = published_protocol(flow);
@@ -100,7 +114,7 @@ impl HostKernel<'_> {
         let sockets = [SocketAddr::new(source, client.port()), to];
         let mut packet = build_packet(flow, sockets, is_syn).ok()?;
         let mut subject = "the host".to_owned();
-        if let Some(option) = ProxyOption::new(client, service.ip()) {
+        if let Some(option) = option {
             packet = with_proxy_option(packet, option)?;
             subject = client.ip().to_string();
         }

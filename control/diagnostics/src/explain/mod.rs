@@ -75,6 +75,12 @@ const DNS_PORT: u16 = 53;
 
 /// An ingress frame, with the host kernel's routing and firewall result if it passes through the
 /// kernel first.
+/// A flow that heddle passes to the host's kernel: its ingress port, and its sockets before SNAT.
+struct ToKernel {
+    port: PortId,
+    sockets: [SocketAddr; 2],
+}
+
 type Ingress = (IngressFrame, Option<KernelVerdict>);
 
 /// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation
@@ -144,10 +150,10 @@ impl Simulator {
         let request = &request.resolve_container_names(&self.model);
         let (explanation, to_kernel) =
             self.simulate(request, &|is_syn| self.build_ingress_frame(request, is_syn))?;
-        if let (Packet::Flow(flow), Some(sockets)) = (&request.packet, to_kernel)
+        if let (Packet::Flow(flow), Some(ToKernel { port, sockets })) = (&request.packet, to_kernel)
             && explanation.passes
             && let Some(kernel) = self.host_kernel()
-            && let Some(input) = kernel.proxy_frame_for_endpoint(flow, sockets)
+            && let Some(input) = kernel.proxy_frame_for_endpoint(flow, port, sockets)
         {
             let (from_proxy, _) = self.simulate(request, &|_| Ok((input.clone(), None)))?;
             return Ok(explanation.followed_by(from_proxy));
@@ -156,12 +162,12 @@ impl Simulator {
     }
 
     /// Simulates the frame that `build_frame` returns for a SYN, or for a later segment. Also
-    /// returns its sockets, if it goes to the host's kernel.
+    /// returns its origin, if it goes to the host's kernel.
     fn simulate(
         &self,
         request: &Question,
         build_frame: &dyn Fn(bool) -> Result<Ingress, RequestError>,
-    ) -> Result<(Explanation, Option<[SocketAddr; 2]>), Error> {
+    ) -> Result<(Explanation, Option<ToKernel>), Error> {
         let (mut input, step) = build_frame(true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &input);
@@ -208,7 +214,8 @@ impl Simulator {
         if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
             return Ok((explanation.for_unpublished_port(), None));
         }
-        Ok((explanation, host_egress.and(input.sockets)))
+        let sockets = host_egress.and(input.sockets);
+        Ok((explanation, sockets.map(|sockets| ToKernel { port: input.port, sockets })))
     }
 
     fn build_ingress_frame(

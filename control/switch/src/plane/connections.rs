@@ -19,6 +19,7 @@ use protocols::snooping::Outgoing;
 
 use super::conntrack_tables::ConntrackTables;
 use super::offload::FlowOffload;
+use super::proxy::SnatClients;
 use super::workers::Workers;
 use super::{Plane, PlaneError, direct_egress, monotonic};
 
@@ -57,6 +58,7 @@ enum Tracking {
 
 pub(crate) struct Connections {
     pub(crate) tables: ConntrackTables,
+    pub(crate) snat_clients: SnatClients,
     /// The deadline after which connections inherited from a previous process are aborted if their
     /// backend is still unknown.
     adoption_deadline: Option<Tick>,
@@ -99,6 +101,7 @@ impl Connections {
             Default::default();
         Self {
             tables,
+            snat_clients: SnatClients::default(),
             adoption_deadline,
             old_snat_ips,
             checked_revision,
@@ -130,6 +133,7 @@ impl Connections {
         scope: &Scope,
     ) -> Result<(), PlaneError> {
         self.prepare_tables(datapath, next)?;
+        self.snat_clients.update(next, self.tables.nat(), datapath.workers.origin);
         datapath.replay_flows(scope);
         self.reset_removed_services(datapath, next, scope);
         Ok(())
@@ -279,6 +283,7 @@ impl Connections {
             if !datapath.is_taking_over {
                 self.tables.pin();
             }
+            self.snat_clients.update(&datapath.tables, self.tables.nat(), datapath.workers.origin);
             if let Some(offload) = datapath.offload {
                 offload.sweeper.borrow_mut().set_conntrack(tables.clone());
             }

@@ -4,6 +4,7 @@
 //! thread.
 
 mod backends;
+mod clients;
 mod datagram;
 mod upstream;
 
@@ -17,7 +18,6 @@ use std::time::Duration;
 
 use base::privileges::{SandboxProfile, confine};
 use dataplane::wire::protocol;
-use pipelines::packet::proxy_option::ProxyOption;
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
 use tokio::io::{Interest, copy_bidirectional_with_sizes};
@@ -28,6 +28,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use backends::{Backends, OriginalPorts};
+pub(crate) use clients::SnatClients;
 use datagram::Client;
 use upstream::Connector;
 
@@ -53,6 +54,7 @@ pub(super) struct Proxy {
     runtime: Handle,
     client_permits: Arc<Semaphore>,
     connector: Connector,
+    snat_clients: SnatClients,
     /// Looks up clients' original destination ports in conntrack. Started when the first port range
     /// is redirected to one socket.
     original_ports: Option<OriginalPorts>,
@@ -70,7 +72,7 @@ pub(super) struct ProxiedSocket {
 }
 
 impl Proxy {
-    pub(super) fn start() -> io::Result<Self> {
+    pub(super) fn start(snat_clients: SnatClients) -> io::Result<Self> {
         let connector = Connector::start()?;
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         let (started_sender, started_receiver) = blocking::channel();
@@ -85,7 +87,14 @@ impl Proxy {
         std::thread::Builder::new().name("proxy".to_owned()).spawn(thread_main)?;
         let runtime = started_receiver.recv().map_err(io::Error::other)??;
         let client_permits = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
-        Ok(Self { runtime, client_permits, connector, original_ports: None, _stop: stop_sender })
+        Ok(Self {
+            runtime,
+            client_permits,
+            connector,
+            snat_clients,
+            original_ports: None,
+            _stop: stop_sender,
+        })
     }
 
     /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets`
@@ -103,8 +112,13 @@ impl Proxy {
         }
         let (sender, targets) = watch::channel(targets);
         let port_range = redirected.zip(self.original_ports.clone());
-        let backends =
-            Backends { protocol, targets, port_range, connector: self.connector.clone() };
+        let backends = Backends {
+            protocol,
+            targets,
+            port_range,
+            connector: self.connector.clone(),
+            snat_clients: self.snat_clients.clone(),
+        };
         let (open_guard, closed_receiver) = blocking::channel();
         let client_permits = Arc::clone(&self.client_permits);
         // `IP_PKTINFO` must be enabled before the first datagram is queued.
@@ -170,9 +184,9 @@ async fn relay_tcp_clients(
 async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
     let relay = async {
         let (local, remote) = (client.local_addr()?, client.peer_addr()?);
-        let targets = backends.of(local, remote).await;
-        let connect =
-            backends.connector.connect_tcp(&targets, ProxyOption::new(remote, local.ip()));
+        let published = backends.published(local, remote).await;
+        let targets = backends.of(published);
+        let connect = backends.connector.connect_tcp(&targets, backends.option(published, remote));
         let mut server = timeout(CONNECT_TIMEOUT, connect).await??;
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
@@ -201,7 +215,8 @@ async fn relay_udp_clients(
             result = udp_socket.async_io(Interest::READABLE, receive) => {
                 let Ok((datagram, client)) = result else { continue };
                 let (local, remote) = client.socket_pair(bound_address);
-                let target = backends.of(local, remote).await[0];
+                let published = backends.published(local, remote).await;
+                let target = backends.of(published)[0];
                 let old_queue = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
                 let Some(queue) = old_queue.or_else(|| {
                     let permit = Arc::clone(&client_permits).try_acquire_owned().ok();
@@ -209,8 +224,8 @@ async fn relay_udp_clients(
                     let (queue, datagrams) = mpsc::channel(CLIENT_QUEUE_LEN);
                     let socket = Arc::clone(&socket);
                     let connector = backends.connector.clone();
+                    let option = backends.option(published, remote);
                     let relay = async move {
-                        let option = ProxyOption::new(remote, local.ip());
                         let upstream = connector.connect_udp(target, option).await?;
                         relay_udp_client(socket, client, upstream, datagrams).await
                     };
@@ -283,7 +298,7 @@ mod tests {
     use super::*;
 
     fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, ProxiedSocket) {
-        let mut proxy = Proxy::start().unwrap();
+        let mut proxy = Proxy::start(SnatClients::default()).unwrap();
         let proxied_socket =
             proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
         (proxy, proxied_socket)
@@ -291,6 +306,7 @@ mod tests {
 
     #[test]
     fn tcp_proxy_relays_half_close_and_resets_without_a_backend() {
+        netdev::require_root!();
         enter_new_netns();
         let backend = net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -19,7 +19,7 @@ use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseadd
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
 use serde::{Deserialize, Serialize};
 
-use super::proxy::{ProxiedSocket, Proxy};
+use super::proxy::{ProxiedSocket, Proxy, SnatClients};
 
 /// A transport protocol and port number.
 pub(crate) type PublishedPort = (u8, u16);
@@ -45,6 +45,8 @@ pub(crate) struct PortReservations {
     conflicts: Vec<Conflict>,
     last_scan: Option<Instant>,
     proxy: Option<Proxy>,
+    /// The proxy gets a clone when it starts.
+    pub(crate) snat_clients: SnatClients,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
     pub(super) inherited_sockets: Vec<(Reservation, OwnedFd)>,
     /// Whether sockets were bound at the end of a hot restart. The next call of `retry_binds`
@@ -260,7 +262,8 @@ impl PortReservations {
         let old_socket = index.map(|index| self.inherited_sockets.swap_remove(index).1);
         let is_filtered = old_socket.is_none();
         let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
-        let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
+        let start = || Proxy::start(self.snat_clients.clone());
+        let proxy = self.proxy.take().map_or_else(start, Ok)?;
         let proxy = self.proxy.insert(proxy);
         let ProxyConfig { targets, range } = config.clone();
         let proxied_socket =
@@ -366,6 +369,7 @@ mod tests {
 
     #[test]
     fn local_program_keeps_a_port_that_it_bound_first() {
+        netdev::require_root!();
         enter_new_netns();
         for address in [Some(PUBLISHED_ADDRESS), None] {
             let foreign_socket =
@@ -387,6 +391,7 @@ mod tests {
 
     #[test]
     fn reserved_socket_drops_clients_until_it_starts_accepting() {
+        netdev::require_root!();
         enter_new_netns();
         // Without a backend, the proxy could reset the client before `connect` returns.
         let backend = TcpListener::bind((BACKEND_IP, 0)).unwrap();
@@ -401,6 +406,7 @@ mod tests {
 
     #[test]
     fn loopback_listener_is_exempt_from_dnat_without_blocking_the_published_port() {
+        netdev::require_root!();
         enter_new_netns();
         let foreign_socket = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = foreign_socket.local_addr().unwrap();
@@ -415,6 +421,7 @@ mod tests {
 
     #[test]
     fn long_port_range_uses_one_socket_per_protocol_and_exempts_local_listeners_from_dnat() {
+        netdev::require_root!();
         let foreign_socket = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = foreign_socket.local_addr().unwrap();
         let reservations = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));

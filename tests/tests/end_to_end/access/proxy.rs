@@ -233,6 +233,59 @@ fn endpoints_on_a_named_bridge_keep_their_identity() {
 }
 
 #[test]
+fn an_endpoint_that_the_host_has_no_route_to_keeps_its_identity() {
+    let service = service(Plan::address_of(1, 2, V4), json!({}));
+    let rules = "acl = \"allow any from b; allow any from @host\"";
+    let mut testbed = Testbed::prepare(plan(rules, &service).port("c", ""));
+    connect_client(testbed.host(), &testbed.add_namespace("client"));
+    testbed.host().exec("ip route add fd00:200:1::/64 dev wan");
+    testbed.launch_and_wait();
+    serve(testbed.container("a"), ECHO_PORT, 0);
+    let server = published(HOST[1]);
+    let flows = Flows::open(testbed.container("b"), server).assert_answered();
+    flows.assert_logged(&testbed, Allowed, "b");
+    Flows::open(testbed.container("c"), server).assert_denied(&testbed, "c");
+    assert_explained(&testbed, "b", server, true);
+    assert_explained(&testbed, "c", server, false);
+
+    // An endpoint of another network has the address of `b`.
+    let twin = testbed.add_namespace("twin");
+    let address = Plan::address_of(1, 3, V6);
+    let network = json!({ "name": "other", "driver": "bridge", "subnets": ["fd00:200:1::/64"] });
+    testbed.create("networks", &network).unwrap();
+    let endpoint = json!({ "network": "other", "name": "twin", "kind": "tap",
+        "netns": twin.netns_name(), "address": address });
+    testbed.create("endpoints", &endpoint).unwrap();
+    twin.wait_until_running(DEVICE, TIMEOUT, testbed.cancel()).unwrap();
+    let flows = Flows::open(&twin, server);
+    for (protocol, source) in
+        [("tcp", flows.stream.local_addr()), ("udp", flows.socket.local_addr())]
+    {
+        let source = SocketAddr::new(ip("::"), source.unwrap().port());
+        wait_for_entry(&testbed, protocol, source, Denied, "@private");
+    }
+    assert_explained(&testbed, "twin", server, false);
+}
+
+#[test]
+fn rules_judge_the_client_without_nftables_and_in_a_long_port_range() {
+    let backend = Plan::address_of(1, 2, V4);
+    let without_nftables = service(backend, json!({})) + "[outside]\nfirewall = \"off\"\n";
+    let range = |last: u16| format!("{}-{last}", last - 256);
+    let ports = tcp_and_udp(range(ECHO_PORT + 256), range(PUBLISHED_PORT));
+    let ranged =
+        service_toml("front", json!({ "ports": ports, "backends": [{ "address": backend }] }));
+    for (tables, host) in [(without_nftables, HOST[0]), (ranged, HOST[1])] {
+        let (mut testbed, client) = start(plan(ONLY_HOST, &tables));
+        serve(testbed.container("a"), ECHO_PORT + 256, 0);
+        Flows::open(&client, published(host)).assert_denied(&testbed, "@internet");
+        testbed.reload(plan(ONLY_INTERNET, &tables));
+        let flows = Flows::open(&client, published(host)).assert_answered();
+        flows.assert_logged(&testbed, Allowed, "@internet");
+    }
+}
+
+#[test]
 fn rules_judge_the_client_of_another_hosts_proxy() {
     // Without a route to a swarm's subnet, the proxy connects through the shared link.
     for (host, network) in [("", ""), ("route_swarm_subnets = false\n", "swarm_subnet = true\n")] {

@@ -7,8 +7,10 @@ use std::ops::RangeInclusive;
 
 use base::privileges::confine_to_firewall;
 use netdev::netlink::conntrack::Conntrack;
+use pipelines::packet::proxy_option::ProxyOption;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::clients::SnatClients;
 use super::upstream::Connector;
 
 /// The length of the lookup queue. Further clients wait.
@@ -24,6 +26,7 @@ pub(super) struct Backends {
     /// client's original destination port.
     pub port_range: Option<(RangeInclusive<u16>, OriginalPorts)>,
     pub connector: Connector,
+    pub snat_clients: SnatClients,
 }
 
 /// A handle to the thread that looks up original destination ports in conntrack, which needs a
@@ -35,20 +38,29 @@ pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 
 impl Backends {
-    /// The backend addresses for a client. In a redirected range, their ports are shifted by the
-    /// client's offset within the range.
-    pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
+    /// The address that a client has connected to, before a redirect of its port to `local`.
+    pub(super) async fn published(&self, local: SocketAddr, remote: SocketAddr) -> SocketAddr {
+        let Some((ports, original)) = &self.port_range else { return local };
+        let port = original.find(self.protocol, [local, remote]).await;
+        port.filter(|port| ports.contains(port)).map_or(local, |port| (local.ip(), port).into())
+    }
+
+    /// The backend addresses for a client of `published`. In a redirected range, their ports are
+    /// shifted by its offset within the range.
+    pub(super) fn of(&self, published: SocketAddr) -> Vec<SocketAddr> {
         let mut targets = self.targets.borrow().clone();
-        if let Some((ports, original)) = &self.port_range
-            && let Some(port) = original.find(self.protocol, [local, remote]).await
-            && ports.contains(&port)
-        {
-            let offset = port - ports.start();
+        if let Some((ports, _)) = &self.port_range {
+            let offset = published.port().saturating_sub(*ports.start());
             for target in &mut targets {
                 target.set_port(target.port().saturating_add(offset));
             }
         }
         targets
+    }
+
+    /// The option that names a client to the backends' rules.
+    pub(super) fn option(&self, published: SocketAddr, remote: SocketAddr) -> Option<ProxyOption> {
+        self.snat_clients.option(self.protocol, published, remote)
     }
 }
 
