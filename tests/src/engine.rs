@@ -140,6 +140,7 @@ impl Engine {
         while !self.command("version").output().unwrap().status.success() {
             let read_log = || fs::read_to_string(path("log")).unwrap();
             assert!(Instant::now() < deadline, "the engine does not respond: {}", read_log());
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
 

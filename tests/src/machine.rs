@@ -3,6 +3,8 @@
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use perf::lab::host::Container;
 use perf::lab::machine;
@@ -13,6 +15,8 @@ use crate::{heddle, result_of, within};
 /// The variables of `tests/environment` that name directories of programs outside the search path.
 const TOOL_VARIABLES: [&str; 3] =
     ["HEDDLE_PODMAN", "HEDDLE_TESTCONTAINERS", "HEDDLE_KUBERNETES_PATH"];
+
+const MAX_RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it
 /// simulates a power failure.
@@ -55,7 +59,13 @@ impl Machine {
     /// Repeats a command line until it succeeds. Returns its trimmed standard output.
     pub fn retry(&self, line: &str) -> String {
         within(line, machine::TIMEOUT, || {
-            Some(result_of(&mut self.0.command(line)).ok()?.trim().to_owned())
+            let started = Instant::now();
+            let result = result_of(&mut self.0.command(line));
+            if result.is_err() {
+                // Docker's command line costs so much CPU time that it would delay what it waits for.
+                thread::sleep(started.elapsed().min(MAX_RETRY_PAUSE));
+            }
+            Some(result.ok()?.trim().to_owned())
         })
     }
 
@@ -97,7 +107,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if thread::panicking() {
             let logs = self.try_run("tail -n 40 /var/log/*").stdout;
             eprintln!("{}", String::from_utf8_lossy(&logs));
         }

@@ -30,6 +30,8 @@ const ENDPOINTS_PER_CHANGE: usize = 50;
 /// MiB.
 const SERVICE_COUNT: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
+/// That start takes 10 to 15 s of CPU time, mostly for Maglev tables.
+const LARGE_START_TIMEOUT: Duration = Duration::from_secs(600);
 const MEMORY_QUANTITY: &str = "own memory";
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
@@ -109,7 +111,13 @@ fn measure_large_start(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
         );
     }
     let started = Instant::now();
-    let switch = Switch::start(context.lab, &host, &context.options.heddle, &config)?;
+    let switch = Switch::start_within(
+        LARGE_START_TIMEOUT,
+        context.lab,
+        &host,
+        &context.options.heddle,
+        &config,
+    )?;
     let (workload, seconds) =
         (format!("{SERVICE_COUNT} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));

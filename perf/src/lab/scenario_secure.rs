@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dataplane::wire::protocol;
 use serde_json::Value;
 
 use super::bridge::BRIDGE;
@@ -26,8 +27,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_INJECTED: usize = 67;
 
-/// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of
-/// ESP in UDP.
+/// Offsets in an IPv4 underlay frame: the IP protocol, the UDP checksum, the VXLAN VNI, and the
+/// sequence number of ESP in UDP.
+const PROTOCOL_OFFSET: usize = 14 + 9;
 const CHECKSUM_OFFSET: usize = 14 + 20 + 6;
 const VNI_OFFSET: usize = 14 + 20 + 8 + 4;
 const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
@@ -133,12 +135,14 @@ impl SecureScenario<'_> {
             frame
         };
         let clear_vxlan = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
+        // The capture can also have probes of the path, key exchanges and the other network's VXLAN.
+        let esp = Vec::from_iter(encrypted.into_iter().filter(|frame| is_esp_in_udp(frame)));
         let attacks: [(&str, &str, Vec<_>); 3] = [
-            ("replayed packets are dropped", "replayed", encrypted.clone()),
+            ("replayed packets are dropped", "replayed", esp.clone()),
             (
                 "modified packets are dropped",
                 "bad_icv",
-                encrypted.into_iter().map(corrupt_sequence).collect(),
+                esp.into_iter().map(corrupt_sequence).collect(),
             ),
             (
                 "cleartext packets are dropped",
@@ -193,6 +197,13 @@ impl SecureScenario<'_> {
 /// Whether an Ethernet frame has an IPv4 packet for this address.
 fn has_destination(frame: &[u8], receiver: IpAddr) -> bool {
     matches!(receiver, IpAddr::V4(v4) if frame.get(30..34) == Some(&v4.octets()))
+}
+
+/// Whether an IPv4 underlay frame is UDP, but neither VXLAN nor a keepalive (RFC 3948, 2.3).
+fn is_esp_in_udp(frame: &[u8]) -> bool {
+    frame.get(PROTOCOL_OFFSET) == Some(&protocol::UDP)
+        && frame.len() > SEQUENCE_OFFSET + 4
+        && Tunnelled::parse(frame).is_none()
 }
 
 /// Whether a frame contains the MAC address that is derived from a container's IPv4 address.

@@ -242,9 +242,19 @@ fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() 
 }
 
 fn assert_survives_short_partition(cluster: &Cluster) {
-    let mut streams = [cluster.connect_to(0, 2), cluster.connect_to(2, 0)];
-    cluster.wait_for_state(0, 2, "alive");
+    // Connections to a dead host's backends are kept for this long.
+    const GRACE_PERIOD: Duration = Duration::from_secs(15);
+    // On a busy machine the checks can outlast that, which is not the case under test.
+    let mut streams = within("the partition is a short one", 3 * CONVERGENCE_TIMEOUT, || {
+        let streams = [cluster.connect_to(0, 2), cluster.connect_to(2, 0)];
+        (partition_third_host(cluster) < GRACE_PERIOD).then_some(streams)
+    });
+    streams.iter_mut().for_each(round_trip);
+}
 
+/// Cuts the third host off for at least 6 s. Returns the time until the others had it back.
+fn partition_third_host(cluster: &Cluster) -> Duration {
+    cluster.wait_for_state(0, 2, "alive");
     let started = Instant::now();
     cluster.testbed.wire().part(&[2]).unwrap();
     cluster.wait_for_state(0, 2, "dead");
@@ -252,8 +262,11 @@ fn assert_survives_short_partition(cluster: &Cluster) {
     assert_eq!(cluster.backends_reached(0), Some([0, 1].into()));
     thread::sleep(Duration::from_secs(6).saturating_sub(started.elapsed()));
     cluster.testbed.wire().part(&[]).unwrap();
-    streams.iter_mut().for_each(round_trip);
-    cluster.wait_for_backends(0, &[0, 1, 2]);
+    cluster.wait_for_state(0, 2, "alive");
+    cluster.wait_for_state(2, 0, "alive");
+    let duration = started.elapsed();
+    [0, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
+    duration
 }
 
 #[test]

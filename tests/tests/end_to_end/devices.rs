@@ -278,16 +278,11 @@ fn wait_for_new_device(testbed: &Testbed) {
 /// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own
 /// changes to devices trigger no further work.
 fn assert_idle(testbed: &mut Testbed, kind: Kind, reopen_count: usize) {
-    const IDLE_PERIOD: Duration = Duration::from_secs(1);
     let log = eventually("the log reports the reopened device", || {
         Some(testbed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
     });
     assert_eq!(log.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {log}");
-    let pid = testbed.switch().pid();
-    let cpu_before = cpu_time(pid).unwrap();
-    thread::sleep(IDLE_PERIOD);
-    let cpu_used = cpu_time(pid).unwrap() - cpu_before;
-    assert!(cpu_used < IDLE_PERIOD / 20, "{kind:?}: {cpu_used:?} of {IDLE_PERIOD:?}");
+    tests::wait_until_idle(testbed.switch().pid());
     assert_eq!(testbed.log(), log, "{kind:?}");
 }
 

@@ -281,6 +281,9 @@ fn allow_rules_are_in_place_before_the_policy_becomes_drop() {
 fn heddle_starts_no_engine_through_its_socket_and_removes_endpoints_that_the_engine_lacks() {
     let hosts = Hosts::start(&json!({}));
     hosts.create_network("app", "-o name=app");
+    hosts.run("pkill -x heddle && while pidof heddle; do sleep 0.05; done");
+    hosts.host().spawn("heddle", "env HEDDLE_LOG=info,plugins::docker::engine=debug heddle run");
+    hosts.host().retry("heddle show ports");
     hosts.host().kill_and_wait("dockerd", "TERM");
     hosts.host().spawn(
         "dockerd",
@@ -289,7 +292,9 @@ fn heddle_starts_no_engine_through_its_socket_and_removes_endpoints_that_the_eng
     // A new process tries the socket at once, and knows of no engine's exit.
     hosts.host().retry("test -S /run/docker.sock");
     hosts.run("heddle upgrade && heddle endpoint create docker-0123456789ab --network app --kind handover --device hd0123456789ab");
-    thread::sleep(Duration::from_secs(2));
+    let attempts = || hosts.run("grep -c 'would start the engine' /var/log/heddle || true");
+    let before = attempts();
+    wait_within("heddle needs the engine", CONVERGENCE_TIMEOUT, || attempts() != before);
     hosts.run("! pidof dockerd");
     hosts.run("docker version");
     hosts.host().retry("! heddle endpoint inspect docker-0123456789ab");

@@ -1,28 +1,14 @@
-//! A switch without traffic uses almost no CPU, and wakes for the next packet.
+//! A switch without traffic sleeps, and wakes for the next packet.
 
 use tests::prelude::*;
+use tests::wait_until_idle;
 
 #[test]
-fn an_idle_switch_uses_almost_no_cpu() {
-    // The window is long because the kernel reports CPU time in units of 10 ms.
-    const SAMPLE_PERIOD: Duration = Duration::from_secs(9);
+fn an_idle_switch_sleeps() {
     let ports = ["a", "b", "c", "d"];
     let mut testbed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
-    let pid = testbed.switch().pid();
-    let sent_frames =
-        || ports.iter().map(|port| testbed.device_counters(port).tx_packets).sum::<u64>();
-    // New containers send router solicitations and MLD reports for a few seconds.
-    let rs_sysctl = format!("ipv6/conf/{DEVICE}/router_solicitations");
-    ports.iter().for_each(|port| testbed.netns(port).set_sysctl(&rs_sysctl, "0"));
-    let idle_cpu = (0..5).find_map(|_| {
-        let (frames_before, before) = (sent_frames(), cpu_time(pid).unwrap());
-        thread::sleep(SAMPLE_PERIOD);
-        let cpu_used = cpu_time(pid).unwrap() - before;
-        (sent_frames() == frames_before).then_some(cpu_used)
-    });
-    let idle_cpu = idle_cpu.expect("a window without frames");
-    println!("figure: {idle_cpu:?} of CPU in {SAMPLE_PERIOD:?} without frames");
-    assert!(idle_cpu < SAMPLE_PERIOD / 100, "{idle_cpu:?} in {SAMPLE_PERIOD:?}");
+    let rate = wait_until_idle(testbed.switch().pid());
+    println!("figure: {rate:.0} wake-ups per second without traffic");
 }
 
 #[test]

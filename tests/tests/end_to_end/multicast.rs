@@ -178,6 +178,7 @@ fn a_multicast_stream_resumes_after_a_crash() {
     testbed.wait_until_running();
     members.iter().for_each(wait_for_new_datagram);
     let readers = members.map(|member| {
+        member.set_read_timeout(Some(TIMEOUT)).unwrap();
         Repeater::start(move || {
             let mut number = [0];
             member.recv(&mut number).expect("the stream continues");

@@ -260,15 +260,14 @@ async fn connection_closed_during_the_handshake_is_reported_as_lost_and_not_as_r
     host_a.wait_for_failure(KeyExchangeError::Broken).await;
 }
 
-async fn time_until_closed(mut stream: TcpStream) -> Duration {
-    let started = Instant::now();
-    let result = timeout(TEST_TIMEOUT, stream.read_to_end(&mut Vec::new())).await;
-    match result.expect("the connection is closed") {
-        Ok(length) if length <= tls::REFUSAL_ALERT.len() => {}
-        Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
-        other => panic!("{other:?}"),
+/// Waits until the server closes a connection. Returns what it has sent.
+async fn read_until_closed(mut stream: TcpStream) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let result = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes)).await;
+    if let Err(error) = result.expect("the connection is closed") {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
-    started.elapsed()
+    bytes
 }
 
 #[tokio::test]
@@ -276,23 +275,33 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     let mut pair = HostPair::new(5, HOUR);
     pair.run_until(HostPair::sas_match).await;
     let to = SocketAddr::new(pair.hosts[0].address, KEY_EXCHANGE_PORT);
-    // Connections from an unknown address are all closed at once.
+    // Connections from an unknown address get no handshake. A timeout would send no alert.
     for _ in 0..257 {
         let stream = connect_from(Some(loopback(5, 99)), to).await.expect("the port is open");
-        assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
+        assert_eq!(read_until_closed(stream).await, tls::REFUSAL_ALERT);
     }
-    // Of the connections from a peer's address, only a few stay open, and only until the handshake
-    // timeout.
-    let started = Instant::now();
-    let (peer_address, mut streams) = (Some(pair.hosts[1].address), Vec::new());
-    for _ in 0..67 {
-        streams.push(connect_from(peer_address, to).await.expect("the port is open"));
+    // Each further connection from a peer's address closes the oldest one. Only a round that ends
+    // before the handshake timeout shows that.
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    loop {
+        assert!(Instant::now() < deadline, "connections above the limit stay open");
+        let started = Instant::now();
+        let mut streams = Vec::new();
+        for _ in 0..67 {
+            streams.push(connect_from(Some(pair.hosts[1].address), to).await.unwrap());
+        }
+        let newest = streams.split_off(streams.len() - MAX_HANDSHAKES_PER_ADDRESS);
+        for stream in streams {
+            assert_eq!(read_until_closed(stream).await, b"");
+        }
+        let has_evicted = started.elapsed() < HANDSHAKE_TIMEOUT;
+        for stream in newest {
+            assert_eq!(read_until_closed(stream).await, b"");
+            assert!(started.elapsed() >= HANDSHAKE_TIMEOUT, "it was closed before the timeout");
+        }
+        if has_evicted {
+            break;
+        }
     }
-    let mut open_count = 0;
-    for stream in streams {
-        open_count += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
-    }
-    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&open_count), "{open_count} were kept open");
-    assert!(started.elapsed() < 2 * HANDSHAKE_TIMEOUT);
     pair.rekey().await;
 }

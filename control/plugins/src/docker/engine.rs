@@ -166,6 +166,7 @@ impl Engine {
         if socket.exists()
             && tokio::task::spawn_blocking(move || would_start_engine(&socket)).await?
         {
+            tracing::debug!("not connecting to Docker's socket, which would start the engine");
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the engine is stopped"));
         }
         UnixStream::connect(&self.socket).await

@@ -1,7 +1,7 @@
 //! Measures restart, upgrade and recovery times on one host with two containers.
 
-use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{self, IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -151,11 +151,27 @@ pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Durati
 /// Measures the time from the reappearance of a port's missing device until a ping through it is
 /// answered.
 pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration> {
-    let host = Host::start(rig, Port::Existing(io), "")?;
-    host.host.run("ip", "link set near1 name renamed")?;
-    rig.wait_until_shown(&host.api, "ports", "there is no device")?;
-    host.host.run("ip", "link set renamed name near1")?;
-    rig.time_to_reach(&host.testbed.pair(false))
+    Host::start(rig, Port::Existing(io), "")?.hide_and_restore_device()
+}
+
+/// The time until heddle has answered and closed a DNS connection whose client has shut down its
+/// side: the longer of the gateway's and that of the listener in the container.
+pub(super) fn dns_close_time(rig: &Rig<'_>) -> Result<Duration> {
+    /// A query for the address of `site.`, after its length (RFC 1035, 4.1 and 4.2.2).
+    const QUERY: &[u8] = b"\0\x16\0\x43\0\0\0\x01\0\0\0\0\0\0\x04site\0\0\x01\0\x01";
+    let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
+    max_time([NETWORK.gateways()[0], [127, 0, 0, 11].into()], |address| {
+        let server = SocketAddr::new(address, 53);
+        in_netns(host.testbed.containers[0].netns(), server, &|| {
+            let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            stream.write_all(QUERY)?;
+            stream.shutdown(net::Shutdown::Write)?;
+            let started = Instant::now();
+            stream.read_to_end(&mut Vec::new())?;
+            Ok(started.elapsed())
+        })
+    })
 }
 
 pub(super) struct Host<'a> {
@@ -177,6 +193,20 @@ impl<'a> Host<'a> {
         host.start_heddle()?;
         rig.time_to_reach(&host.testbed.pair(false))?;
         Ok(host)
+    }
+
+    /// Renames the second port's device until heddle misses it. Returns the time from its return
+    /// until it forwards.
+    pub(super) fn hide_and_restore_device(&self) -> Result<Duration> {
+        self.host.run("ip", "link set near1 name renamed")?;
+        self.rig.wait_until_shown(&self.api, "ports", "there is no device")?;
+        self.host.run("ip", "link set renamed name near1")?;
+        self.rig.time_to_reach(&self.testbed.pair(false))
+    }
+
+    /// heddle's CPU time so far; `None` if it does not run.
+    pub(super) fn cpu_time(&self) -> Option<Duration> {
+        dataplane::procfs::cpu_time(self.switch.as_ref()?.pid())
     }
 
     fn new(rig: &'a Rig<'a>) -> Result<Self> {

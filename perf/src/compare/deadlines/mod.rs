@@ -10,6 +10,7 @@ mod footprint;
 mod generator;
 mod guests;
 mod host;
+mod idle;
 mod overlay;
 mod probe;
 mod requests;
@@ -59,6 +60,9 @@ const MEASUREMENTS: &[Measurement] = &[
     ("upgrade", "pause, 100,000 connections, udp", 100, |rig| overlay::upgrade_pause(rig, "udp")),
     ("upgrade", "pause, 100,000 connections, af_xdp", 100, |rig| overlay::upgrade_pause(rig, "af_xdp")),
     ("host", "wake-up of an idle worker", 2, host::wake_up_latency),
+    ("host", "CPU time in 9 s without traffic", 90, idle::cpu_time_without_traffic),
+    ("host", "CPU time in 1 s after a device has reappeared", 50, idle::cpu_time_after_device_change),
+    ("host", "half-closed DNS connection ends", 5000, host::dns_close_time),
     ("host", "gateway's reset, kernel", 900, |rig| host::gateway_reset_time(rig, "")),
     ("host", "gateway's reset, own stack", 900, |rig| host::gateway_reset_time(rig, "[outside]\nsubnets = []\n")),
     ("host", "device reappears, af_packet", 1000, |rig| host::device_recovery_time(rig, "af_packet")),
@@ -78,6 +82,7 @@ const MEASUREMENTS: &[Measurement] = &[
     ("overlay", "gap while publishing", 200, |rig| overlay::port_publishing_gap(rig, None)),
     ("overlay", "gap while publishing, encrypted", 200, |rig| overlay::port_publishing_gap(rig, Some(Agreed))),
     ("overlay", "rekeying interval, set to 1 s", 2000, overlay::mean_rekey_interval),
+    ("overlay", "key exchange refuses an unknown address", 2500, overlay::key_refusal_time),
     ("cluster", "killed host is reported dead", 5000, cluster::failure_detection_time),
     ("cluster", "restarted host is reported alive", 1000, cluster::recovery_detection_time),
     ("cluster", "backend's health reaches a peer", 1000, cluster::health_propagation_time),

@@ -1,11 +1,12 @@
 //! Measures restart, upgrade and reconfiguration times on an overlay network between statically
 //! configured hosts.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::io::Read;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, STOP_METHODS, Shutdown, in_netns, max_time};
+use super::rig::{Rig, STOP_METHODS, Shutdown, TIMEOUT, in_netns, max_time};
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
@@ -161,6 +162,23 @@ pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration> {
     let started = Instant::now();
     (0..REKEY_COUNT).try_for_each(|_| wait_for_rekey().map(drop))?;
     Ok(started.elapsed() / REKEY_COUNT)
+}
+
+/// The longest time until the key exchange has closed a connection from an address of no peer.
+pub(super) fn key_refusal_time(rig: &Rig<'_>) -> Result<Duration> {
+    const KEY_EXCHANGE_PORT: u16 = 7947;
+    let plan = Plan { encryption: Some(Encryption::Agreed), ..two_host_plan("udp") };
+    let hosts = start(rig, plan)?;
+    let server = SocketAddr::new(hosts.plan().host_address(0), KEY_EXCHANGE_PORT);
+    max_time(0..257, |_| {
+        in_netns(hosts.host(0).netns(), server, &|| {
+            let started = Instant::now();
+            let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            stream.read_to_end(&mut Vec::new())?;
+            Ok(started.elapsed())
+        })
+    })
 }
 
 /// A topology of two heddle hosts whose containers use TAP devices, so that no flow is offloaded to

@@ -41,12 +41,13 @@ fn an_observation_counts_the_bytes_of_offloaded_connections() {
     send_verified(&stream, &stream, LENGTH.try_into().unwrap());
     drop(stream);
 
-    wait_until("the end is printed", || fs::read_to_string(&path).unwrap().contains(" MB"));
+    let expected = vec![(sources[0], true), (sources[1], false)];
+    wait_for_eq("only the second connection has ended", &expected, || {
+        let entries = recent(&testbed, "--port 7001");
+        Vec::from_iter(entries.iter().map(|entry| (entry.source, entry.is_open)))
+    });
+    wait_until("its bytes are printed", || fs::read_to_string(&path).unwrap().contains(" MB"));
     let entries = recent(&testbed, "--port 7001");
-    assert_eq!(
-        Vec::from_iter(entries.iter().map(|entry| (entry.source, entry.is_open))),
-        [(sources[0], true), (sources[1], false)]
-    );
     let entry = &entries[1];
     assert_eq!([&entry.relation.from.name, &entry.relation.to.name], ["a", "b"]);
     for bytes in [entry.request_bytes, entry.reply_bytes] {
@@ -92,17 +93,17 @@ fn each_denied_flow_of_a_scan_is_logged_or_counted_as_missed() {
     let testbed = Testbed::start(
         Plan::new().network("web", "").port("a", "acl = \"deny any\"").port("b", ""),
     );
-    let socket = testbed.container("a").bind_udp("0.0.0.0:0");
     let missed = || metric(&testbed, "heddle_observed_missed_total", "");
-    for port in 1..=60_000 {
-        socket.send_to(b"?", (Plan::address_of(1, 3, V4), port)).unwrap();
-        if port % 100 == 0 {
-            thread::sleep(Duration::from_millis(1));
+    // Without pauses, a worker's bursts overflow the log's queue on any machine.
+    wait_until("the log misses a flow", || {
+        let socket = testbed.container("a").bind_udp("0.0.0.0:0");
+        for port in 1..=60_000 {
+            socket.send_to(b"?", (Plan::address_of(1, 3, V4), port)).unwrap();
         }
-    }
+        missed() > 0
+    });
     wait_until("the counters add up", || {
         metric(&testbed, "heddle_observed_connections_total", "denied") + missed()
             == testbed.drops("denied")
     });
-    assert!(missed() > 0);
 }

@@ -72,6 +72,8 @@ fn the_rules_of_a_stack_hold_on_every_path() {
     }
     assert_contains(&manager.run("heddle explain tcp api db:80"), "result: forwarded");
     worker.retry("heddle observe --recent --denied db | grep 'shop_cron.* 80/tcp'");
+    let errors = manager.run("docker stack ps --no-trunc --format '{{.Error}}' shop");
+    assert_eq!(errors, "", "the swarm has replaced a task");
 
     manager.run("docker service create -d --no-resolve-image --name wrong --restart-condition none --network 'name=shop_default,driver-opt=acl=allow tcp form db' web");
     manager.retry("docker service ps --no-trunc wrong | grep '`form`'");

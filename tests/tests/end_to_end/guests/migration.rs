@@ -154,8 +154,16 @@ fn delayed_notice_of_an_earlier_arrival_does_not_undo_a_move() {
     assert!(!notices.is_empty());
     thread::sleep(Duration::from_millis(300));
     notices.iter().for_each(|(frame, offload)| sender.send(frame, *offload));
-    thread::sleep(Duration::from_millis(300));
-    assert_eq!(testbed.log_of(&hosts.hosts[0]).matches("guest has left").count(), 1);
+    // The notices of another guest's move follow those through the same queue.
+    let departures = |guest: &str| {
+        let log = testbed.log_of(&hosts.hosts[0]);
+        log.lines().filter(|line| line.contains("guest has left") && line.contains(guest)).count()
+    };
+    let [mut other, ..] = fixed;
+    hosts.prepare_move("vm11", 0, 1).unwrap();
+    other.migrate(&hosts.hosts[1]).unwrap();
+    wait_until("the other guest has left", || departures("vm11") == 1);
+    assert_eq!(departures("vm10"), 1);
 }
 
 /// During a live migration, both hypervisors have their TAP open.

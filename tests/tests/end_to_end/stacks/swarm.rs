@@ -71,7 +71,9 @@ impl Swarm {
     pub(super) fn diagnosis(&self) -> String {
         let tasks = "docker service ls --quiet | xargs -r docker service ps --no-trunc \
                      --format '{{.Name}} {{.Node}} {{.CurrentState}} {{.Error}}'";
+        let containers = "docker ps --all --quiet | xargs -r docker inspect --format '{{.Name}} {{json .State}}'";
         let mut commands = vec![(MANAGER, tasks)];
+        commands.extend(self.layout.hosts().map(|host| (host, containers)));
         if self.driver == Driver::Heddle {
             for line in ["heddle show services", "heddle doctor | grep -v ^ok"] {
                 commands.extend(self.layout.hosts().map(|host| (host, line)));

@@ -107,8 +107,11 @@ impl Server {
 
     pub(super) fn expire_connections(&mut self, now: Duration) {
         self.connections.retain(|_, client| {
-            self.listeners.find(client.listener_id).is_some()
-                && now < client.active_at + IDLE_TIMEOUT
+            let is_expired = now >= client.active_at + IDLE_TIMEOUT;
+            if is_expired {
+                client.connection.reset_on_close();
+            }
+            !is_expired && self.listeners.find(client.listener_id).is_some()
         });
     }
 }

@@ -1,14 +1,32 @@
 //! Tests of hosts whose address or protocol version changes.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixListener};
 
 use super::*;
 use crate::rpc::paths::NODE_INFO_PATH;
 
-/// The tests share the address of `localhost`, so each has its own ports. They are below the
-/// ephemeral range, from which the kernel assigns ports to concurrent tests.
-const JOIN_PORT: u16 = 27_946;
-const MOVED_PORTS: [u16; 3] = [27_947, 27_948, 27_949];
+/// A free port of `localhost`, which all tests of this machine share.
+struct ReservedPort {
+    number: u16,
+    /// Keeps concurrent tests, also of other processes, from choosing it.
+    _lock: UnixListener,
+}
+
+impl ReservedPort {
+    /// Chooses one below the ephemeral range, from which the kernel assigns ports meanwhile.
+    fn choose() -> Self {
+        let reserve = |number| {
+            let name = net::SocketAddr::from_abstract_name(format!("heddle-test-{number}")).ok()?;
+            let lock = UnixListener::bind_addr(&name).ok()?;
+            TcpListener::bind(localhost(number)).ok()?;
+            UdpSocket::bind(localhost(number)).ok()?;
+            Some(Self { number, _lock: lock })
+        };
+        (20_000..32_768).find_map(reserve).expect("a free port")
+    }
+}
 
 fn localhost_seed(port: u16) -> Seed {
     Seed::Name("localhost".to_owned(), port)
@@ -29,14 +47,15 @@ fn has_address(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
 #[test]
 fn host_can_join_the_cluster_by_the_dns_name_of_a_manager() {
     let [first, mut second] = [1, 2].map(Host::start);
-    first.execute(AdminCommand::Found(localhost_info(&first, JOIN_PORT))).unwrap();
+    let port = ReservedPort::choose();
+    first.execute(AdminCommand::Found(localhost_info(&first, port.number))).unwrap();
     let token = first.token(Role::Worker);
     let join =
         |seeds| second.execute(AdminCommand::Join(second.node_info(9), token.clone(), seeds));
-    let error = join(vec![Seed::Name("nowhere.invalid".to_owned(), JOIN_PORT)]).unwrap_err();
+    let error = join(vec![Seed::Name("nowhere.invalid".to_owned(), port.number)]).unwrap_err();
     assert!(matches!(error, Error::Nowhere(_)), "{error}");
     assert!(error.to_string().contains("nowhere.invalid"), "{error}");
-    join(vec![localhost_seed(JOIN_PORT)]).unwrap();
+    join(vec![localhost_seed(port.number)]).unwrap();
     second.wait_for_members(2);
 }
 
@@ -76,24 +95,26 @@ fn managers_that_have_all_changed_their_addresses_are_found_by_dns_name() {
         host.join(14, token.clone(), first).unwrap();
     }
     hosts.iter_mut().for_each(|host| host.wait_for_view("three managers", has_voters(&[1, 2, 3])));
-    let seeds: Vec<_> = MOVED_PORTS.into_iter().map(localhost_seed).collect();
+    let reserved = [(); 3].map(|()| ReservedPort::choose());
+    let ports = reserved.each_ref().map(|port| port.number);
+    let seeds: Vec<_> = ports.into_iter().map(localhost_seed).collect();
     let [first, second, third, offline] = hosts;
     // The worker is offline while the managers change their addresses.
     let directory = offline.stop();
     let moved_at = Instant::now();
     let mut managers = [first, second, third].map(Host::restart);
-    for (host, port) in managers.iter().zip(MOVED_PORTS) {
+    for (host, port) in managers.iter().zip(ports) {
         host.thread.introduce(localhost_info(host, port), seeds.clone());
     }
     for host in &mut managers {
-        for (number, port) in (1..).zip(MOVED_PORTS) {
+        for (number, port) in (1..).zip(ports) {
             host.wait_for_view("the new address", has_address(number, localhost(port)));
         }
     }
     println!("figure: managers that have all moved agree on it after {:.2?}", moved_at.elapsed());
     let (restarted, mut offline) = (Instant::now(), Host::start_in(4, directory));
     offline.thread.introduce(offline.node_info(14), seeds);
-    offline.wait_for_view("the new address", has_address(1, localhost(MOVED_PORTS[0])));
+    offline.wait_for_view("the new address", has_address(1, localhost(ports[0])));
     println!("figure: a host that was away finds them after {:.2?}", restarted.elapsed());
     offline.allocate(create("web")).unwrap();
 }
