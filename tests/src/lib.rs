@@ -19,6 +19,7 @@ pub mod echo;
 mod engine;
 mod firewalld;
 pub mod hostile;
+mod idle;
 mod layout;
 mod links;
 mod machine;
@@ -49,6 +50,7 @@ pub use cnitool::Cnitool;
 pub use containerd::Containerd;
 pub use engine::Engine;
 pub use firewalld::Firewalld;
+pub use idle::wait_until_idle;
 pub use links::{DeviceCounters, NIC, NIC_PEER, add_addresses, add_bridge, add_port_veth};
 pub use machine::Machine;
 pub use namespace::Namespace;
@@ -113,10 +115,10 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
-/// Returns `short` if `HEDDLE_SHORT_FORMS` is set (the default of `tests/run`), and otherwise
-/// `full`. Tests use it to scale their workload.
+/// Returns `full` if `HEDDLE_FULL` is set, as by `tests/run --full`, and otherwise `short`. Tests
+/// use it to scale their workload.
 pub fn short_or_full<T>(short: T, full: T) -> T {
-    if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
+    if std::env::var_os("HEDDLE_FULL").is_some() { full } else { short }
 }
 
 /// Parses an IP address, and ignores a prefix length.
@@ -187,7 +189,7 @@ fn poll_backoff(started: Instant) {
 }
 
 /// A file lock that serialises tests that share a temporary directory and therefore also `/run`.
-/// Under nextest, `tests/support/isolate` gives each test its own directories.
+/// In `tests/run`, `tests/support/isolate` gives each test its own directories.
 #[derive(Debug)]
 pub struct TestLock {
     _file: File,

@@ -193,6 +193,7 @@ mod tests {
 
     #[test]
     fn listening_sockets_are_listed_with_their_addresses_but_connected_ones_are_not() {
+        netdev::require_root!();
         enter_new_netns();
         let tcp = TcpListener::bind("127.0.0.67:0").unwrap();
         let udp = UdpSocket::bind("[::1]:0").unwrap();
@@ -210,6 +211,7 @@ mod tests {
 
     #[test]
     fn port_owner_and_conflict_are_found_in_proc() {
+        netdev::require_root!();
         enter_new_netns();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = UdpSocket::bind("[::1]:0").unwrap();

@@ -13,7 +13,7 @@ pub fn json_schema() -> Value {
     // Draft 7 is the newest JSON Schema version that TOML editors support.
     json["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     json["title"] = json!("heddle.toml");
-    json["description"] = json!("The configuration of heddle, a virtual switch for containers.");
+    json["description"] = json!("The configuration of heddle, a userspace virtual switch.");
     json
 }
 

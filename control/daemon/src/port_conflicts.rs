@@ -104,6 +104,7 @@ mod tests {
 
     #[test]
     fn accepted_connection_keeps_its_port_in_use_after_the_listener_closes() {
+        netdev::require_root!();
         enter_new_netns();
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -115,6 +116,7 @@ mod tests {
 
     #[test]
     fn host_listener_conflicts_only_with_the_same_protocol_and_address() {
+        netdev::require_root!();
         enter_new_netns();
         let try_publish = |address: &str, port: u16, protocol: &str| {
             let published = format!("{address}{}-{port}", port - 1);

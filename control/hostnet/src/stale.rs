@@ -207,6 +207,7 @@ mod tests {
 
     #[test]
     fn foreign_address_is_not_local_where_programs_may_bind_it() {
+        netdev::require_root!();
         let check = || {
             Netlink::open().unwrap().set_up(1).unwrap();
             std::fs::write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1").unwrap();

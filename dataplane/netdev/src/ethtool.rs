@@ -281,6 +281,7 @@ mod tests {
 
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth_pair();
             let names = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
@@ -296,6 +297,7 @@ mod tests {
 
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
@@ -309,6 +311,7 @@ mod tests {
 
     #[test]
     fn active_queue_count_can_be_set_below_the_allocated_count() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 3, None).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(Queues { receive: 3, send: 3 }));

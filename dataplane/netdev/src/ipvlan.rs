@@ -75,6 +75,7 @@ mod tests {
     /// map for it.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         let mut netlink = namespace.run(Netlink::open).unwrap();
         netlink.add_veth_pair();

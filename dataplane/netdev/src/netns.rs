@@ -259,6 +259,7 @@ mod tests {
 
     #[test]
     fn namespace_is_created_entered_and_removed() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         let identity =
             namespace.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
@@ -276,6 +277,7 @@ mod tests {
 
     #[test]
     fn thread_returns_to_its_original_namespace_even_after_a_panic() {
+        crate::require_root!();
         let (home, other) = (TempNetns::create(), TempNetns::create());
         let current = || (thread::current().id(), identity_of(THREAD_NS_PATH).unwrap());
         let check = || {
@@ -290,6 +292,7 @@ mod tests {
 
     #[test]
     fn recreated_namespace_has_a_new_identity() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         Netns::remove(&namespace.name).unwrap();
         Netns::create(&namespace.name).unwrap();
@@ -298,6 +301,7 @@ mod tests {
 
     #[test]
     fn new_namespace_has_loopback_up_and_isolates_sockets() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = namespace.netns.run(bind).unwrap();
@@ -309,6 +313,7 @@ mod tests {
 
     #[test]
     fn invalid_names_and_non_namespace_files_are_rejected() {
+        crate::require_root!();
         for name in ["", ".", "..", "a/b", "nul\0"] {
             assert!(matches!(Netns::create(name), Err(Error::BadName(_))), "{name:?}");
         }
@@ -322,6 +327,7 @@ mod tests {
 
     #[test]
     fn panic_in_a_namespace_propagates_to_the_caller() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         let result = panic::catch_unwind(panic::AssertUnwindSafe(|| {
             let _ = namespace.netns.run(|| panic!("inside"));

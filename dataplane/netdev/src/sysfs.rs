@@ -34,6 +34,7 @@ mod tests {
 
     #[test]
     fn tx_queue_count_is_read_in_the_calling_threads_namespace() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 5, None).unwrap();
             ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();

@@ -1,5 +1,7 @@
-//! Fixtures for the tests of this and other crates. They need root.
+//! Fixtures for the tests of this and other crates. Most need root: see [`require_root!`].
 
+use std::cell::Cell;
+use std::io::{self, Write};
 use std::net::{IpAddr, Ipv6Addr};
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,6 +9,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::geteuid;
+use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::netlink::Netlink;
 use crate::netns::Netns;
@@ -14,6 +18,35 @@ use crate::xdp::Pins;
 
 /// The time allowed for anything that must happen.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Ends the calling test with a notice unless the process has root's privileges. The argument is
+/// the test's result in that case.
+#[macro_export]
+macro_rules! require_root {
+    ($($result:expr)?) => {
+        if !$crate::testing::has_root() {
+            $crate::testing::report_skipped("root");
+            return $($result)?;
+        }
+    };
+}
+
+/// Whether the process is root, and may configure namespaces and devices.
+pub fn has_root() -> bool {
+    let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN;
+    geteuid().is_root() && capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
+}
+
+/// Says, once, that the current test is skipped for lack of a `requirement`. It writes to standard
+/// error itself, because libtest hides what a passing test prints.
+pub fn report_skipped(requirement: &str) {
+    thread_local!(static IS_REPORTED: Cell<bool> = const { Cell::new(false) });
+    if !IS_REPORTED.replace(true) {
+        let test = thread::current();
+        let line = format!("\nskipped: {} needs {requirement}\n", test.name().unwrap_or("a test"));
+        io::stderr().write_all(line.as_bytes()).unwrap();
+    }
+}
 
 /// A named network namespace with `lo` up, which is removed on drop.
 #[derive(Debug)]

@@ -12,6 +12,7 @@ use crate::fixture::{Endpoint, check_echo, pool, start_worker};
 
 #[test]
 fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
+    netdev::require_root!();
     for (mtu, offloads) in [(1500, true), (9000, true), (1500, false), (9000, false)] {
         let switch = TempNetns::create();
         let (sides, worker) = (Endpoint::pair(&switch), start_worker(pool()));

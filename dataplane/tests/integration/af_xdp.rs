@@ -126,22 +126,26 @@ fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
 
 #[test]
 fn tcp_is_forwarded_at_mtu_1500() {
+    netdev::require_root!();
     check_tcp(1500, AfXdp::open);
 }
 
 #[test]
 fn tcp_is_forwarded_in_jumbo_frames() {
+    netdev::require_root!();
     check_tcp(9000, AfXdp::open);
 }
 
 /// Unlike the shared UMEM, a per-device UMEM has aligned chunks and no transmit metadata.
 #[test]
 fn tcp_is_forwarded_with_a_per_device_umem_in_copy_mode() {
+    netdev::require_root!();
     check_tcp(9000, |umem, settings| Ok(AfXdp::open_native(umem.ledger(), &[settings])?.remove(0)));
 }
 
 #[test]
 fn reopening_ports_under_traffic_leaks_no_frames() {
+    netdev::require_root!();
     let mut fixture = Fixture::new(9000);
     let socket =
         fixture.endpoints[0].container.run(|| UdpSocket::bind((addresses(1)[0], 0))).unwrap();
@@ -169,6 +173,7 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
 
 #[test]
 fn port_recovers_after_its_device_was_down() {
+    netdev::require_root!();
     let mut fixture = Fixture::new(1500);
     fixture.open_ports(AfXdp::open);
     fixture.switch.netlink().set_down(fixture.endpoints[0].switch_ifindex).unwrap();
@@ -180,6 +185,7 @@ fn port_recovers_after_its_device_was_down() {
 
 #[test]
 fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
+    netdev::require_root!();
     let mut fixture = Fixture::new(1500);
     fixture.open_ports(AfXdp::open);
     check_echo(&fixture.endpoints, addresses(2)[1]);
@@ -190,6 +196,7 @@ fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
 
 #[test]
 fn binding_a_busy_or_missing_queue_fails() {
+    netdev::require_root!();
     let mut fixture = Fixture::new(1500);
     fixture.open_ports(AfXdp::open);
     let mut settings = port_settings(&fixture.endpoints[0]);

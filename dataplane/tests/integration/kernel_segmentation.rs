@@ -31,6 +31,7 @@ struct SegmentingTap {
 
 #[test]
 fn software_gso_matches_the_kernel() {
+    netdev::require_root!();
     in_a_namespace(|| {
         let mut tap = SegmentingTap::new();
         for spec in kernel_specs() {
@@ -41,6 +42,7 @@ fn software_gso_matches_the_kernel() {
 
 #[test]
 fn kernel_segments_a_coalesced_packet_into_the_originals() {
+    netdev::require_root!();
     in_a_namespace(|| {
         let (mut tap, mut coalesced) = (SegmentingTap::new(), 0);
         for spec in kernel_specs() {

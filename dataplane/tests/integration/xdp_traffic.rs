@@ -33,6 +33,7 @@ struct Host {
 
 #[test]
 fn host_traffic_passes_across_rule_changes_restart_and_detach() {
+    netdev::require_root!();
     for mode in [Mode::Driver, Mode::Skb] {
         in_a_namespace(move || {
             let (host, bpffs) = (Host::new(), Bpffs::mount());
@@ -71,6 +72,7 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
 
 #[test]
 fn frames_for_a_redirected_mac_do_not_reach_the_host() {
+    netdev::require_root!();
     in_a_namespace(|| {
         let (host, bpffs) = (Host::new(), Bpffs::mount());
         let mut program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();

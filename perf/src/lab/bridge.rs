@@ -176,6 +176,7 @@ mod tests {
 
     #[test]
     fn ping_udp_and_tcp_connections_succeed_in_both_families() {
+        netdev::require_root!();
         let bridged = BridgedPair::new();
         for address in SERVER_ADDRESSES {
             let pair = bridged.pair(address);
@@ -191,6 +192,7 @@ mod tests {
 
     #[test]
     fn paced_udp_flow_reports_packet_loss_and_the_longest_gap() {
+        netdev::require_root!();
         let bridged = BridgedPair::new();
         let pair = bridged.pair(SERVER_ADDRESSES[0]);
         let plan =
@@ -207,6 +209,7 @@ mod tests {
 
     #[test]
     fn absent_and_unconnected_hosts_are_unreachable() {
+        netdev::require_root!();
         let bridged = BridgedPair::new();
         let isolated_host = bridged.lab.container("lone").unwrap();
         let pair = Pair { client: isolated_host.netns(), ..bridged.pair(SERVER_ADDRESSES[0]) };
@@ -238,6 +241,7 @@ mod tests {
 
     #[test]
     fn link_down_during_a_transfer_is_reported_as_a_stall() {
+        netdev::require_root!();
         let bridged = BridgedPair::new();
         let error = transfer_error(&bridged, || set_link_down(&bridged.containers[1]));
         assert!(matches!(error, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{error}");
@@ -245,6 +249,7 @@ mod tests {
 
     #[test]
     fn cancelling_ends_a_transfer_at_once() {
+        netdev::require_root!();
         let bridged = BridgedPair::new();
         let mut cancelled_at = None;
         let error = transfer_error(&bridged, || {

@@ -328,6 +328,7 @@ mod tests {
 
     #[test]
     fn dropping_a_lab_removes_its_namespaces_and_files() {
+        netdev::require_root!();
         let lab = Lab::new(Cancel::new()).unwrap();
         let name = lab.container("one").unwrap().netns_name().to_owned();
         let directory = lab.directory().to_owned();
@@ -341,6 +342,7 @@ mod tests {
 
     #[test]
     fn cleanup_removes_a_dead_labs_namespaces_and_processes_but_no_others() {
+        netdev::require_root!();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let owner = Identity::of(child.id()).unwrap();
         let prefix = format!("{LAB_PREFIX}-{}-{}-0", owner.pid, owner.start);

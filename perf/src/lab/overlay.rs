@@ -286,6 +286,7 @@ mod tests {
 
     #[test]
     fn routed_underlay_drops_packets_above_the_path_mtu() {
+        netdev::require_root!();
         for family in Family::BOTH {
             let lab = Lab::new(Cancel::new()).unwrap();
             let underlay = Underlay { family, routed: true, ..Underlay::default() };

@@ -40,6 +40,17 @@ impl Switch {
     /// [`Error::File`] if it can't be started, [`Error::Ended`] or [`Error::NotReady`] with
     /// the end of its log, [`Error::Cancelled`]. It is not left running.
     pub fn start(lab: &Lab, host: &Container, heddle: &Path, configuration: &str) -> Result<Self> {
+        Self::start_within(READY_TIMEOUT, lab, host, heddle, configuration)
+    }
+
+    /// Like [`Switch::start`], for a configuration that takes long to apply.
+    pub(crate) fn start_within(
+        timeout: Duration,
+        lab: &Lab,
+        host: &Container,
+        heddle: &Path,
+        configuration: &str,
+    ) -> Result<Self> {
         let file_path = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
         let (config, log, socket) = (file_path("toml"), file_path("log"), file_path("notify"));
         super::write_file(&config, configuration)?;
@@ -56,7 +67,7 @@ impl Switch {
         let child = process::spawn_in(host.netns(), &mut command)?;
         let mut switch = Self { child, upgraded_process: None, log };
         Identity::of(switch.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
-        switch.wait_until_ready(lab, &notify_socket)?;
+        switch.wait_until_ready(lab, &notify_socket, timeout)?;
         Ok(switch)
     }
 
@@ -141,8 +152,13 @@ impl Switch {
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    fn wait_until_ready(&mut self, lab: &Lab, notify: &UnixDatagram) -> Result<()> {
-        let deadline = Instant::now() + READY_TIMEOUT;
+    fn wait_until_ready(
+        &mut self,
+        lab: &Lab,
+        notify: &UnixDatagram,
+        timeout: Duration,
+    ) -> Result<()> {
+        let deadline = Instant::now() + timeout;
         let mut message = [0; 4096];
         while Instant::now() < deadline {
             lab.cancel().check()?;
@@ -152,7 +168,7 @@ impl Switch {
             }
             self.check()?;
         }
-        Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
+        Err(Error::NotReady { within: timeout, log: self.log_tail() })
     }
 
     /// Kills heddle and waits for it to exit. Returns the original child's exit status, because
@@ -210,6 +226,7 @@ mod tests {
 
     #[test]
     fn startup_failure_is_reported_with_the_log() {
+        netdev::require_root!();
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
         // The shell fails because there is no script called `run`.

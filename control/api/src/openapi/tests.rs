@@ -99,6 +99,7 @@ const FAILING_CALLS: &[(&str, u16)] = &[
 
 #[test]
 fn every_route_matches_the_openapi_document() {
+    netdev::require_root!();
     let document = document();
     let mut tested_routes = BTreeSet::new();
     with_server(&[CONFIG, OVERLAY].concat(), async |client, _| {

@@ -152,9 +152,9 @@ fn simulate(seed: u64) -> History {
 }
 
 /// The seeds to simulate: the range in `HEDDLE_SEEDS`, such as `67..68`, or else `0..count`.
-/// `HEDDLE_FEW_SEEDS` divides `count` by five.
+/// Without `HEDDLE_FULL`, `count` is divided by five.
 pub(crate) fn seeds(count: u64) -> Range<u64> {
-    let has_few_seeds = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
+    let has_few_seeds = std::env::var_os("HEDDLE_FULL").is_none();
     let count = if has_few_seeds { count.div_ceil(5) } else { count };
     let Ok(text) = std::env::var("HEDDLE_SEEDS") else { return 0..count };
     let (first, end) = text.split_once("..").expect("HEDDLE_SEEDS is FIRST..END");

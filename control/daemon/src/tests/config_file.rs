@@ -48,6 +48,7 @@ fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
 
 #[test]
 fn reload_reports_missing_devices_and_unresolved_names() {
+    netdev::require_root!();
     let mut node = TestDaemon::new(WEB_TOML);
     let port_keys = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
     node.configure(&format!("{WEB_TOML}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));

@@ -88,6 +88,7 @@ fn reconcile(reconciler: &mut Reconciler, now: &mut Instant) {
 
 #[test]
 fn nothing_is_created_on_a_host_without_a_firewall() {
+    netdev::require_root!();
     in_test_netns(|state| {
         reconcile(&mut Reconciler::new(access(&SUBNETS, true), Some(state)), &mut Instant::now());
         assert_eq!((report().firewalls, outcomes().as_str()), (vec![], "pppppp"));
@@ -98,6 +99,7 @@ fn nothing_is_created_on_a_host_without_a_firewall() {
 
 #[test]
 fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
+    netdev::require_root!();
     for backend in BACKENDS {
         in_test_netns(|state| {
             let (v4, v6) = (&format!("iptables-{backend}"), &format!("ip6tables-{backend}"));
@@ -131,6 +133,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
 
 #[test]
 fn two_instances_do_not_keep_reordering_their_allow_rules() {
+    netdev::require_root!();
     in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let other_access = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
@@ -149,6 +152,7 @@ fn two_instances_do_not_keep_reordering_their_allow_rules() {
 
 #[test]
 fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
+    netdev::require_root!();
     let cases = [
         ("-j REJECT --reject-with icmp-host-prohibited", "bbb"),
         ("-i ou+ -j DROP", "bpp"),
@@ -185,6 +189,7 @@ fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
 
 #[test]
 fn native_nftables_rules_are_evaluated() {
+    netdev::require_root!();
     let cases = [
         ("policy drop;", "bbbbbb"),
         ("policy drop; ct state { established, related } accept; ct status dnat accept", "bppbpp"),
@@ -214,6 +219,7 @@ fn native_nftables_rules_are_evaluated() {
 
 #[test]
 fn suggested_firewall_commands_unblock_the_traffic() {
+    netdev::require_root!();
     let nft_script = "nft add table inet own; for hook in forward input; do
         nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
     let iptables = "for chain in FORWARD INPUT; do iptables-nft -P $chain DROP; done";
@@ -235,6 +241,7 @@ fn suggested_firewall_commands_unblock_the_traffic() {
 
 #[test]
 fn no_suggested_fix_overrides_an_administrators_drop_rule() {
+    netdev::require_root!();
     let nft = format!("{NFT_DROP_POLICY}; nft add rule ip own through ip saddr 10.0.8.0/24 drop");
     let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
     for firewall in [nft.as_str(), iptables] {
@@ -249,6 +256,7 @@ fn no_suggested_fix_overrides_an_administrators_drop_rule() {
 
 #[test]
 fn heddle_tables_are_not_reported_as_blocking() {
+    netdev::require_root!();
     in_test_netns(|_| {
         sh("nft 'add table inet out-guard
             add chain inet out-guard forward { type filter hook forward priority 0; policy drop; }'");
@@ -260,6 +268,7 @@ fn heddle_tables_are_not_reported_as_blocking() {
 /// the prediction.
 #[test]
 fn predicted_input_verdicts_match_those_of_the_kernel() {
+    netdev::require_root!();
     in_test_netns(|_| {
         sh("iptables-nft -A INPUT -p udp -m multiport --dports 7001,7003:7004 -j DROP
             iptables-legacy -w -A INPUT -d 127.0.0.0/8 -p udp --dport 7006 -j DROP
@@ -290,6 +299,7 @@ fn predicted_input_verdicts_match_those_of_the_kernel() {
 
 #[test]
 fn disabled_forwarding_and_missing_route_are_reported() {
+    netdev::require_root!();
     in_test_netns(|_| {
         let (source, destination) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let flow =
@@ -311,6 +321,7 @@ fn disabled_forwarding_and_missing_route_are_reported() {
 
 #[test]
 fn allow_rules_survive_dropping_the_watcher_but_not_closing_it() {
+    netdev::require_root!();
     in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let mut watcher = Watcher::new(state);
@@ -332,6 +343,7 @@ const UNUSUAL_NAMES: [&str; 7] = ["e+", "a;b", "a$(id)", "a'b", "!", "-j", "a`id
 
 #[test]
 fn device_name_with_special_characters_gets_no_allow_rules() {
+    netdev::require_root!();
     in_test_netns(|state| {
         sh("iptables-nft -P FORWARD DROP");
         for name in UNUSUAL_NAMES {
@@ -347,6 +359,7 @@ fn device_name_with_special_characters_gets_no_allow_rules() {
 
 #[test]
 fn suggested_commands_quote_names_and_allow_no_other_device() {
+    netdev::require_root!();
     let egress = |name| egress_outcome(name, SUBNETS[0]);
     for firewall in [NFT_DROP_POLICY, "iptables-nft -P FORWARD DROP"] {
         in_test_netns(|_| {

@@ -328,6 +328,7 @@ mod tests {
 
     #[test]
     fn veth_has_no_carrier_until_raised_and_keeps_it_when_reopened() {
+        netdev::require_root!();
         let lab = Lab::new(Cancel::new()).unwrap();
         let [inside, private] = ["inside", "own"].map(|name| lab.container(name).unwrap());
         let (netns, config) = (inside.netns(), config(&lab));

@@ -31,6 +31,7 @@ fn loopback_sockets(namespace: &TempNetns) -> [Socket; 2] {
 
 #[test]
 fn echo_requests_up_to_the_mtu_get_replies() {
+    crate::require_root!();
     let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let to = socket.address();
@@ -47,6 +48,7 @@ fn echo_requests_up_to_the_mtu_get_replies() {
 
 #[test]
 fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
+    crate::require_root!();
     let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let new_probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
@@ -66,6 +68,7 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
 
 #[test]
 fn port_unreachable_error_identifies_the_original_datagram() {
+    crate::require_root!();
     let namespace = TempNetns::create();
     for socket in loopback_sockets(&namespace) {
         let local = socket.address();

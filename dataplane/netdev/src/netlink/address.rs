@@ -213,6 +213,7 @@ mod tests {
 
     #[test]
     fn added_address_is_usable_at_once_and_add_and_remove_are_idempotent() {
+        crate::require_root!();
         let (near, far) = (TempNetns::create(), TempNetns::create());
         let [ipv4, ipv6] = ["192.0.2.7", "2001:db8::7"].map(parse_ip);
         near.with_netlink(|nl| {
@@ -235,6 +236,7 @@ mod tests {
 
     #[test]
     fn default_route_gives_reachability_and_can_be_replaced() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|nl| {
             let index = nl.add_running_pair();
             for (local, gateway, remote) in [

@@ -436,6 +436,7 @@ mod tests {
 
     #[test]
     fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
+        crate::require_root!();
         let (near, far) = (TempNetns::create(), TempNetns::create());
         let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
@@ -463,6 +464,7 @@ mod tests {
 
     #[test]
     fn link_attributes_are_set_and_read_back() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let (index, bridge) = (nl.add_veth_pair(), nl.expect_link("br0"));
@@ -488,6 +490,7 @@ mod tests {
 
     #[test]
     fn alias_survives_a_move_to_another_namespace() {
+        crate::require_root!();
         let (from, to) = (TempNetns::create(), TempNetns::create());
         from.with_netlink(|nl| {
             let index = nl.add_veth_pair();
@@ -501,6 +504,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_operation_and_the_device() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let exists_error = nl.add_bridge("br0").unwrap_err();

@@ -115,6 +115,7 @@ mod tests {
 
     #[test]
     fn added_changed_and_deleted_links_are_reported() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
@@ -134,6 +135,7 @@ mod tests {
 
     #[test]
     fn added_and_removed_addresses_are_reported() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_veth_pair();
@@ -151,6 +153,7 @@ mod tests {
 
     #[test]
     fn netlink_overflow_marks_all_links_as_changed() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_veth_pair();

@@ -246,6 +246,7 @@ mod tests {
 
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
+        crate::require_root!();
         let (near, far) = (TempNetns::create(), TempNetns::create());
         let addresses_of = |host: u8| {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
@@ -311,6 +312,7 @@ mod tests {
 
     #[test]
     fn managed_neighbour_is_probed_periodically_without_traffic() {
+        crate::require_root!();
         let (near, far, index) = linked_hosts();
         let mut peer = far.run(Netlink::open).unwrap();
         let (peer_index, near_ip) = (peer.expect_link("b0").index, parse_ip("192.0.2.1"));
@@ -344,6 +346,7 @@ mod tests {
 
     #[test]
     fn managing_a_neighbour_keeps_its_mac_and_release_deletes_it_if_unresolved() {
+        crate::require_root!();
         let (near, _far, index) = linked_hosts();
         near.with_netlink(|nl| {
             // Traffic makes the kernel resolve this neighbour.
@@ -367,6 +370,7 @@ mod tests {
 
     #[test]
     fn managing_or_releasing_leaves_foreign_neighbour_entries_unchanged() {
+        crate::require_root!();
         let (near, _far, index) = linked_hosts();
         let lladdr = "lladdr 02:00:00:00:00:43 dev a0";
         near.ip(&format!("neigh add 192.0.2.2 {lladdr} nud permanent"));

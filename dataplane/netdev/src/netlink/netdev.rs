@@ -66,6 +66,7 @@ mod tests {
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             let index = netlink.add_veth_pair();
             assert!(!has_zero_copy(1).unwrap());

@@ -77,6 +77,7 @@ mod tests {
 
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         namespace.ip("nexthop add id 1 via 192.0.2.2 dev a0");
         namespace.ip("nexthop add id 2 via 2001:db8::2 dev a0");

@@ -143,6 +143,7 @@ mod tests {
 
     #[test]
     fn route_rule_neighbour_and_link_changes_are_reported() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         let mut monitor = namespace.run(Monitor::open).unwrap();
         for (arguments, prefix) in [
@@ -179,6 +180,7 @@ mod tests {
 
     #[test]
     fn netlink_overflow_marks_all_routes_as_changed() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         namespace.with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();

@@ -182,6 +182,7 @@ mod tests {
 
     #[test]
     fn tap_keeps_noqueue_across_a_link_flap() {
+        crate::require_root!();
         let namespace = TempNetns::create();
         namespace.ip("tuntap add tap0 mode tap multi_queue");
         namespace.with_netlink(|netlink| {
@@ -199,6 +200,7 @@ mod tests {
 
     #[test]
     fn fifo_qdisc_can_be_added_to_a_veth() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|netlink| {
             let index = netlink.add_running_pair();
             assert_eq!(netlink.expect_link("a0").discipline.as_deref(), Some(NO_QUEUE));

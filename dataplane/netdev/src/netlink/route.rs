@@ -325,6 +325,7 @@ mod tests {
 
     #[test]
     fn route_lookup_returns_all_next_hops() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         let on_link_route = lookup(&namespace, "192.0.2.7", None).unwrap();
         let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
@@ -366,6 +367,7 @@ mod tests {
 
     #[test]
     fn route_listing_is_unavailable_with_custom_policy_rules() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 metric 67");
         namespace.ip("-6 route add default via 2001:db8::2");
@@ -392,6 +394,7 @@ mod tests {
 
     #[test]
     fn lookup_of_an_unusable_route_reports_the_route_type() {
+        crate::require_root!();
         let (namespace, _) = host_with_veth();
         for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
             namespace.ip(&format!("route add {kind} 198.51.{octet}.0/24"));
@@ -416,6 +419,7 @@ mod tests {
 
     #[test]
     fn lookup_applies_source_based_rules() {
+        crate::require_root!();
         let (namespace, _) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 table 67");
         namespace.ip("rule add from 192.0.2.1 table 67");

@@ -203,6 +203,7 @@ mod tests {
 
     #[test]
     fn source_routes_override_the_default_route() {
+        crate::require_root!();
         let (namespace, index) = host_with_veth();
         // Add a default route through a second device, which the source routes must override.
         namespace.ip("link add c0 type veth peer name d0; link set c0 up; link set d0 up");
@@ -243,6 +244,7 @@ mod tests {
 
     #[test]
     fn local_addresses_stay_reachable_while_the_first_policy_rule_is_added() {
+        crate::require_root!();
         for _ in 0..8 {
             let (namespace, index) = host_with_veth();
             let local = SocketAddr::from(([192, 0, 2, 1], 9));

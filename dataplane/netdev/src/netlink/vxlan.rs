@@ -100,6 +100,7 @@ mod tests {
 
     #[test]
     fn vxlan_device_is_created_and_gets_fdb_entries() {
+        crate::require_root!();
         TempNetns::create().with_netlink(|nl| {
             for (name, number, local) in [("x4", 4097, "192.0.2.11"), ("x6", 257, "2001:db8::11")] {
                 let (vni, local): (_, IpAddr) = (Vni::new(number).unwrap(), local.parse().unwrap());

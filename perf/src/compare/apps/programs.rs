@@ -275,6 +275,7 @@ mod tests {
 
     #[test]
     fn request_count_from_proc_io_matches_the_total_that_wrk_prints() {
+        netdev::require_root!();
         for (program, in_flight) in [(Program::KeepAlive, 32.0), (Program::NewConnections(1), 1.0)]
         {
             let (mut load, _container, lab) = start(program);
@@ -299,6 +300,7 @@ mod tests {
 
     #[test]
     fn http_error_responses_are_reported_as_failed_requests() {
+        netdev::require_root!();
         let (load, _container, lab) = start(Program::KeepAlive);
         fs::remove_file(lab.directory().join("app.html")).unwrap();
         let requests_before = load.total_work();
@@ -311,6 +313,7 @@ mod tests {
 
     #[test]
     fn a_lost_redis_connection_is_reported() {
+        netdev::require_root!();
         let (mut load, _container, lab) = start(Program::Redis);
         run_until_progress(&load, &lab);
         load.servers.clear();

@@ -72,6 +72,7 @@ mod tests {
 
     #[test]
     fn snmp_counters_are_parsed_by_name_and_subtracted() {
+        netdev::require_root!();
         let text = "Ip: A B\nIp: 1 2\n\
                     Tcp: RetransSegs InErrs InCsumErrors\nTcp: 5 6 7\n\
                     Udp: InCsumErrors\nUdp: 9\n";

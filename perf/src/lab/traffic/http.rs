@@ -201,6 +201,7 @@ mod tests {
 
     #[test]
     fn clients_count_responses_per_server_and_failures() {
+        netdev::require_root!();
         let lab = Lab::new(Cancel::new()).unwrap();
         let container = lab.container("http").unwrap();
         let (netns, port) = (container.netns(), 80);

@@ -26,6 +26,7 @@ pub(super) struct Report {
 /// The table is small, so that slots are reused, and the pauses let some entries expire.
 #[test]
 fn entries_hits_events_and_bytes_equal_those_of_a_worker() {
+    netdev::require_root!();
     let enforced = (Mode::Enforce, ANY);
     for ends in [[enforced.clone(), enforced], [(Mode::Audit, DENY), (Mode::Observe, DENY)]] {
         let queues = [(); 2].map(|()| Arc::<EventQueue>::default());
@@ -68,6 +69,7 @@ fn entries_hits_events_and_bytes_equal_those_of_a_worker() {
 
 #[test]
 fn without_service_flows_only_the_syn_needs_a_worker_whichever_end_has_an_acl() {
+    netdev::require_root!();
     for port in [0, 1] {
         let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, port, &[ANY])));
         let syn = request(50_000, SYN);
@@ -86,6 +88,7 @@ fn without_service_flows_only_the_syn_needs_a_worker_whichever_end_has_an_acl() 
 
 #[test]
 fn the_ports_of_other_backends_prevent_no_service_flow() {
+    netdev::require_root!();
     let bench = Bench::with(|tables| super::services::set_tasks(tables, [2, 70]));
     let mut offloaded = with_flows(bench.and(|tables| set_acl(tables, 1, &[ANY])));
     assert!(offloaded.send(0, &request(50_000, SYN)));
@@ -95,6 +98,7 @@ fn the_ports_of_other_backends_prevent_no_service_flow() {
 
 #[test]
 fn only_an_established_connection_gets_flows_of_its_own() {
+    netdev::require_root!();
     let add_acl = |tables: &mut _| set_logged_acl(tables, 1, Mode::Enforce, ANY, &Arc::default());
     let mut offloaded = with_flows(Bench::with(add_acl));
     for (port, later_flags) in [(50_000, &[ACK][..]), (50_001, &[ACK, RST]), (50_002, &[])] {
@@ -113,6 +117,7 @@ fn only_an_established_connection_gets_flows_of_its_own() {
 
 #[test]
 fn a_server_can_send_only_replies_of_its_clients_connections() {
+    netdev::require_root!();
     let mut offloaded = with_flows(Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY])));
     let syn = request(50_000, SYN);
     for flags in [SYN, ACK, FIN | ACK, RST] {
@@ -126,6 +131,7 @@ fn a_server_can_send_only_replies_of_its_clients_connections() {
 
 #[test]
 fn new_rules_and_quotas_apply_to_the_next_packet() {
+    netdev::require_root!();
     let changes: [fn(&mut Tables); 4] = [
         |tables| set_acl(tables, 0, &[DENY]),
         |tables| set_acl(tables, 1, &[DENY]),
@@ -146,6 +152,7 @@ fn new_rules_and_quotas_apply_to_the_next_packet() {
 
 #[test]
 fn without_a_daemon_connections_continue_and_none_is_opened() {
+    netdev::require_root!();
     let mut offloaded = with_flows(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     let syn = request(50_000, SYN);
     assert!(offloaded.send(0, &syn) && offloaded.send(1, &reply(&syn, SYN)));
@@ -159,6 +166,7 @@ fn without_a_daemon_connections_continue_and_none_is_opened() {
 
 #[test]
 fn each_connection_is_logged_or_counted_as_missed() {
+    netdev::require_root!();
     const CONNECTIONS: u64 = 30_000;
     let queue = Arc::default();
     let mut offloaded =
@@ -177,6 +185,7 @@ fn each_connection_is_logged_or_counted_as_missed() {
 
 #[test]
 fn one_pair_of_endpoints_gets_half_of_the_rows_until_its_flows_expire() {
+    netdev::require_root!();
     let bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let mut offloaded = Offloaded::with_tables(bench, 1 << 15, [false, true]);
     for _ in 0..2 {
@@ -202,6 +211,7 @@ fn one_pair_of_endpoints_gets_half_of_the_rows_until_its_flows_expire() {
 
 #[test]
 fn a_connection_through_nat_and_an_acl_needs_both_tables() {
+    netdev::require_root!();
     for (tables, missed) in [([true, false], [0, 1]), ([false, true], [1, 0])] {
         let bench = with_backends(&[(1, 1)]).and(|tables| set_acl(tables, 1, &[ANY]));
         let mut offloaded = Offloaded::with_tables(bench, 256, tables);

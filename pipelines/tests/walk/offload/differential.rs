@@ -31,12 +31,14 @@ pub(crate) enum Change {
 
 #[test]
 fn offload_forwards_as_the_pipeline_does() {
+    netdev::require_root!();
     let hits = compare_offload(|offloaded, change| offloaded.change(change)).unwrap();
     assert!(hits > STEPS / 4, "only {hits} packets were offloaded");
 }
 
 #[test]
 fn differential_test_detects_stale_flows_if_revocation_is_disabled() {
+    netdev::require_root!();
     assert!(compare_offload(|offloaded, change| _ = offloaded.publish(change)).is_err());
 }
 

@@ -55,6 +55,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 #[test]
 fn verdicts_hits_and_events_equal_those_of_a_worker_while_addresses_change() {
+    netdev::require_root!();
     for rules in [[ANY, DENY, ANY, DENY], [DENY, ANY, ANY, ANY]] {
         let clients = <[Client; 2]>::default();
         let [bench, mut plain] = clients.each_ref().map(|client| client.bench(&rules));
@@ -110,6 +111,7 @@ fn verdicts_hits_and_events_equal_those_of_a_worker_while_addresses_change() {
 
 #[test]
 fn resolving_a_denied_domain_stops_new_connections_at_once() {
+    netdev::require_root!();
     let client = Client::default();
     let mut offloaded = with_flows(client.bench(&[DENY, ANY]));
     client.resolved.insert(0, Address::v4([203, 0, 113, 1]));
@@ -122,6 +124,7 @@ fn resolving_a_denied_domain_stops_new_connections_at_once() {
 
 #[test]
 fn an_expired_address_ends_no_connection_and_admits_no_new_one() {
+    netdev::require_root!();
     let client = Client::default();
     client.resolved.insert(0, server());
     let mut offloaded = with_flows(client.bench(&[ANY, DENY]));
@@ -138,6 +141,7 @@ fn an_expired_address_ends_no_connection_and_admits_no_new_one() {
 
 #[test]
 fn an_address_counts_as_used_after_each_connection_of_a_service_flow() {
+    netdev::require_root!();
     let client = Client::default();
     client.resolved.insert(0, server());
     let mut offloaded = Offloaded::with_tables(client.bench(&[ANY, DENY]), 256, [false, true]);

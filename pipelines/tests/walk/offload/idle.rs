@@ -8,6 +8,7 @@ use crate::prelude::*;
 
 #[test]
 fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     stay_idle(&mut offloaded, 120);
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
@@ -26,6 +27,7 @@ fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
 
 #[test]
 fn half_open_connection_stops_being_offloaded_after_three_idle_seconds() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     stay_idle(&mut offloaded, 3);
@@ -36,6 +38,7 @@ fn half_open_connection_stops_being_offloaded_after_three_idle_seconds() {
 
 #[test]
 fn idle_offloaded_flows_are_evicted_to_make_room_for_new_ones() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     offloaded.set_conntrack(conntrack_tables(4 * SLOTS));
     // Returns whether the connection is offloaded.

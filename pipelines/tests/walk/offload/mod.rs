@@ -23,6 +23,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
 fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_acls() {
+    netdev::require_root!();
     // The network has a service, but neither endpoint of these connections is its backend.
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(0, &direct_segment(0, 40_000, SYN)));
@@ -34,6 +35,7 @@ fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_ac
 
 #[test]
 fn conntrack_state_is_updated_by_offloaded_packets() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     assert_eq!(offloaded.bench.phases(), [Phase::Opening]);
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -48,6 +50,7 @@ fn conntrack_state_is_updated_by_offloaded_packets() {
 
 #[test]
 fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let tuple = [v4_sock(0, 40_000), (address(2, false), 80)];
     let mut frame = segment([mac(0), GATEWAY], tuple, Some(ACK), 0);
@@ -59,6 +62,7 @@ fn offload_does_not_route_a_packet_with_a_bad_ipv4_checksum() {
 
 #[test]
 fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(1, &direct_segment(1, 40_000, ACK)));
     offloaded.publish(|tables| set_backends(tables, &[(1, 1)]));
@@ -70,6 +74,7 @@ fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
 
 #[test]
 fn offloaded_packets_do_not_reopen_a_reset_connection() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
@@ -79,6 +84,7 @@ fn offloaded_packets_do_not_reopen_a_reset_connection() {
 
 #[test]
 fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -89,6 +95,7 @@ fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
 
 #[test]
 fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offload() {
+    netdev::require_root!();
     let requests = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
     let (packets, mut offloaded) = ([requests, replies].concat(), with_connection());
@@ -112,6 +119,7 @@ fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offlo
 
 #[test]
 fn table_change_does_not_establish_a_half_open_connection() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     offloaded.revalidate();
@@ -120,6 +128,7 @@ fn table_change_does_not_establish_a_half_open_connection() {
 
 #[test]
 fn offloaded_packets_refresh_the_idle_timeout() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(crate::services::bench());
     let datagram = segment([mac(0), GATEWAY], [v4_sock(0, 40_000), VIP], None, 7);
     assert!(!offloaded.send(0, &datagram));
@@ -134,6 +143,7 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 
 #[test]
 fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
+    netdev::require_root!();
     let old_process = with_connection();
     old_process.flow_entries().for_each(|entry| entry.metadata().flags.store(0, Relaxed));
     let translated = old_process.run_tc(0, &request(ACK)).unwrap();
@@ -147,6 +157,7 @@ fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
 
 #[test]
 fn offloaded_packet_does_not_overtake_a_queued_one() {
+    netdev::require_root!();
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
     assert_eq!([offloaded.run_tc(0, &frame), offloaded.run_tc(0, &frame)], [None, None]);
     offloaded.bench.send(0, &frame);
@@ -157,6 +168,7 @@ fn offloaded_packet_does_not_overtake_a_queued_one() {
 
 #[test]
 fn packets_on_the_fast_path_do_not_delay_later_offload() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     let frame = direct_segment(0, 40_000, ACK);
     offloaded.set_offload_enabled(false);
@@ -168,6 +180,7 @@ fn packets_on_the_fast_path_do_not_delay_later_offload() {
 
 #[test]
 fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds() {
+    netdev::require_root!();
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
     assert_eq!(offloaded.run_tc(0, &frame), None);
     for _ in 0..2 {
@@ -179,6 +192,7 @@ fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds()
 
 #[test]
 fn port_scan_evicts_no_offloaded_flow_and_does_not_starve_other_ports() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     let established_frame = direct_segment(0, 1, ACK);
     // The first packet creates the receiver's ACL entry only on egress, so the flow is installed by
@@ -196,6 +210,7 @@ fn port_scan_evicts_no_offloaded_flow_and_does_not_starve_other_ports() {
 
 #[test]
 fn offload_stops_during_a_trace_and_when_its_lease_is_withdrawn() {
+    netdev::require_root!();
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct_segment(0, 40_000, ACK));
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     offloaded.programs.table().lease(Nanos(0));
@@ -208,6 +223,7 @@ fn offload_stops_during_a_trace_and_when_its_lease_is_withdrawn() {
 
 #[test]
 fn flows_that_do_not_match_a_trace_filter_stay_offloaded() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     let port_filter = |port| Filter { l4_port: Some(port), ..Filter::ANY };
     offloaded.bench.trace_filtered(port_filter(53), 0, &request(ACK));
@@ -219,6 +235,7 @@ fn flows_that_do_not_match_a_trace_filter_stay_offloaded() {
 
 #[test]
 fn reply_with_a_changed_dscp_is_still_un_natted() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     let marked_reply = with_tos(reply(ACK), 0x10);
     assert_eq!(offloaded.run_tc(1, &marked_reply), None);
@@ -228,6 +245,7 @@ fn reply_with_a_changed_dscp_is_still_un_natted() {
 
 #[test]
 fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
     let tuple = [v4_sock(0, 40_000), v4_sock(1, 53)];
     let query = segment([mac(0), mac(1)], tuple, None, 7);
@@ -244,6 +262,7 @@ fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
 
 #[test]
 fn offload_does_not_dnat_a_packet_with_a_bad_ipv4_checksum() {
+    netdev::require_root!();
     let (mut offloaded, mut frame) = (with_connection(), request(ACK));
     frame[24] ^= 1;
     assert_eq!(offloaded.run_tc(0, &frame), None);

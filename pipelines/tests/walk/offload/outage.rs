@@ -21,6 +21,7 @@ fn datagram_to_vip(port: u16) -> Vec<u8> {
 
 #[test]
 fn a_flow_for_any_ports_admits_no_syn_after_the_lease_but_all_other_segments() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::new());
     assert!(!offloaded.send(0, &direct_segment(0, 40_000, SYN)));
     for (seconds, admits_syn) in [(20, true), (31, false)] {
@@ -33,6 +34,7 @@ fn a_flow_for_any_ports_admits_no_syn_after_the_lease_but_all_other_segments() {
 
 #[test]
 fn a_new_flow_does_not_wait_for_a_daemon_that_is_down() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(Bench::new());
     let frame = direct_segment(0, 40_000, ACK);
     assert!(offloaded.run_tc(0, &frame).is_none() && !offloaded.send(0, &frame));
@@ -43,6 +45,7 @@ fn a_new_flow_does_not_wait_for_a_daemon_that_is_down() {
 
 #[test]
 fn without_a_daemon_the_flow_of_a_udp_connection_ends_only_if_it_is_idle() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(crate::services::bench());
     let [used, idle] = [40_000, 40_001].map(datagram_to_vip);
     for frame in [&used, &idle] {
@@ -56,6 +59,7 @@ fn without_a_daemon_the_flow_of_a_udp_connection_ends_only_if_it_is_idle() {
 
 #[test]
 fn conntrack_keeps_the_connections_that_were_used_during_an_outage_and_no_others() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(crate::services::bench());
     let [used, idle] = [40_000, 40_001].map(datagram_to_vip);
     for frame in [&used, &idle] {
@@ -72,6 +76,7 @@ fn conntrack_keeps_the_connections_that_were_used_during_an_outage_and_no_others
 
 #[test]
 fn the_kernel_answers_arp_like_a_worker_but_only_for_a_flow_and_without_a_daemon() {
+    netdev::require_root!();
     let mut offloaded = with_connection();
     let IpAddr::V4(vip) = VIP.0 else { unreachable!("the VIP has IPv4") };
     let asked = arp_request(0, vip.octets());

@@ -31,6 +31,7 @@ fn with_trunks(ports: &[u16]) -> (Offloaded, Vec<u8>, Vec<u8>) {
 
 #[test]
 fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
+    netdev::require_root!();
     let (mut offloaded, inbound, outbound) = with_parent_flow();
     for _ in 0..2 * AGEING_SECONDS {
         assert!(offloaded.send(1, &inbound));
@@ -43,6 +44,7 @@ fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
 
 #[test]
 fn an_idle_connection_does_not_refresh_the_fdb() {
+    netdev::require_root!();
     let (mut offloaded, inbound, outbound) = with_parent_flow();
     offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
     for (port, frame) in [(0, &outbound), (1, &inbound)].repeat(3) {
@@ -57,6 +59,7 @@ fn an_idle_connection_does_not_refresh_the_fdb() {
 
 #[test]
 fn mac_move_revokes_offloaded_flows_and_is_not_undone_by_a_sweep() {
+    netdev::require_root!();
     let (mut offloaded, inbound, outbound) = with_parent_flow();
     offloaded.bench.send(4, &inbound);
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -66,6 +69,7 @@ fn mac_move_revokes_offloaded_flows_and_is_not_undone_by_a_sweep() {
 
 #[test]
 fn idle_flows_need_frequent_sweeps_only_if_their_mac_can_move_or_is_about_to_age_out() {
+    netdev::require_root!();
     for (trunks, can_move) in [(&[1][..], false), (&[1, 4], true)] {
         let (mut offloaded, ..) = with_trunks(trunks);
         offloaded.change(|tables| {

@@ -66,6 +66,7 @@ const TABLE_CHANGES: &[Change] = &[
 
 #[test]
 fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
+    netdev::require_root!();
     let single_changes: Vec<_> =
         TABLE_CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
     let random_changes = samples(vec(select(single_changes.clone()), 2..4)).take(67);
@@ -96,6 +97,7 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
 /// A flow that has been idle for a second is revoked by any table change that can affect it.
 #[test]
 fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
+    netdev::require_root!();
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
     (0..3).for_each(|_| _ = offloaded.send(0, &direct_segment(0, 40_000, ACK)));

@@ -51,6 +51,7 @@ struct SwitchPair {
 
 #[test]
 fn output_and_conntrack_are_identical_with_and_without_offload() {
+    netdev::require_root!();
     let pair = run_differential(Offloaded::new(bench(add_routing)), bench(add_routing), any_step());
     let mut bench = pair.offloaded.bench;
     let counts = [bench.switch().fast_path_packets(), cache_hits(&mut bench)];
@@ -59,11 +60,13 @@ fn output_and_conntrack_are_identical_with_and_without_offload() {
 
 #[test]
 fn output_and_conntrack_are_identical_with_and_without_service_flows() {
+    netdev::require_root!();
     compare_service_flows(|tables| set_backends(tables, &[(1, 1)]), |_| true);
 }
 
 #[test]
 fn service_flows_change_nothing_if_every_port_is_a_backend_port() {
+    netdev::require_root!();
     let keeps_tasks = |step: &Step| {
         !matches!(step, Step::Change(Change::Services { .. } | Change::Replicas { .. }))
     };
@@ -72,6 +75,7 @@ fn service_flows_change_nothing_if_every_port_is_a_backend_port() {
 
 #[test]
 fn service_flows_change_nothing_between_endpoints_with_acls() {
+    netdev::require_root!();
     let add_acls = |tables: &mut Tables| {
         set_backends(tables, &[(1, 1)]);
         set_acl(tables, 0, &[OUTBOUND_ONLY]);

@@ -16,6 +16,7 @@ const BACKENDS: [(u8, u16); 2] = [(1, 1), (2, 3)];
 /// The table is small, so that slots are reused, and the pauses let some entries expire.
 #[test]
 fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
+    netdev::require_root!();
     for (vip, capacity) in [(VIPS[0], 256), (VIPS[1], 4096)] {
         let new_bench =
             || Bench::with(|tables| set_services(tables, [service(vip, TCP, &BACKENDS)]));
@@ -48,6 +49,7 @@ fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
 
 #[test]
 fn copying_a_full_conntrack_table_to_a_bpf_array_loses_no_entry() {
+    netdev::require_root!();
     let mut bench = with_backends(&BACKENDS);
     bench.switch().set_conntrack([67, 257].map(|seed| shareable_table(256, seed)));
     (40_000..42_000).for_each(|port| drop(bench.send(0, &request(port, SYN))));
@@ -65,6 +67,7 @@ fn copying_a_full_conntrack_table_to_a_bpf_array_loses_no_entry() {
 
 #[test]
 fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
+    netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (flows, [syn, ack, fin, rst]) =
         (offloaded.flows(), [SYN, ACK, FIN | ACK, RST].map(|flags| request(50_000, flags)));
@@ -87,6 +90,7 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
 
 #[test]
 fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
+    netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let tuple = [v4_sock(0, 50_000), v4_sock(1, 8080)];
     offloaded.send(0, &segment([mac(0), mac(1)], tuple, Some(SYN), 0));
@@ -96,6 +100,7 @@ fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
 
 #[test]
 fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
+    netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (sample, _) = find_entry(&mut offloaded, 40_000).unwrap();
     let (now, table) = (offloaded.bench.now().tick(), offloaded.nat_table());
@@ -123,6 +128,7 @@ fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
 
 #[test]
 fn changes_that_affect_new_connections_revoke_service_flows() {
+    netdev::require_root!();
     let changes: [fn(&mut Tables); 5] = [
         |tables| set_backends(tables, &[(1, 0), (2, 1)]),
         |tables| set_backends(tables, &[(1, 1), (2, 1)]),
@@ -144,6 +150,7 @@ fn changes_that_affect_new_connections_revoke_service_flows() {
 
 #[test]
 fn service_flows_are_not_installed_with_affinity_least_connections_or_marking() {
+    netdev::require_root!();
     for bench in unsupported_services() {
         let offloaded = with_service_flows(bench);
         assert!(offloaded.flows() > 0);
@@ -153,6 +160,7 @@ fn service_flows_are_not_installed_with_affinity_least_connections_or_marking() 
 
 #[test]
 fn only_connections_that_service_flows_support_count_as_missed() {
+    netdev::require_root!();
     let count_missed = |bench| open_connections(Offloaded::new(bench)).sweeper.missed_connections();
     assert_eq!(count_missed(with_backends(&[(1, 1)])), 16);
     assert_eq!(unsupported_services().map(count_missed), [0; 3]);
@@ -173,6 +181,7 @@ fn unsupported_services() -> [Bench; 3] {
 
 #[test]
 fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
+    netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let (producer, _events) = RingBuffer::new(67);
     // The filter does not match the next connection, so that one is offloaded. It must not lead to
@@ -190,6 +199,7 @@ fn tracing_revokes_service_flows_so_that_it_sees_new_connections() {
 
 #[test]
 fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() {
+    netdev::require_root!();
     let bench = Bench::with(overlay_over_v4).and(|tables| set_backends(tables, &[(0, 1)]));
     let mut offloaded = Offloaded::with_services(bench, 256);
     let syn_from =
@@ -204,6 +214,7 @@ fn replies_to_a_remote_client_are_offloaded_unless_its_port_is_a_backend_port() 
 
 #[test]
 fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_it() {
+    netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let syn_from =
         |port| segment([mac(0), mac(1)], [v4_sock(0, port), v4_sock(1, 9000)], Some(SYN), 0);
@@ -236,6 +247,7 @@ pub(super) fn set_tasks(tables: &mut Tables, endpoints: [u8; 2]) {
 
 #[test]
 fn connections_between_tasks_are_opened_in_the_kernel_if_the_client_port_is_ephemeral() {
+    netdev::require_root!();
     let offloaded = with_service_flows(Bench::with(|tables| set_tasks(tables, [1, 0])));
     let syn = offloaded.run_tc(0, &request(50_000, SYN)).unwrap();
     assert!(offloaded.run_tc(1, &reply(&syn, SYN)).is_some());
@@ -244,6 +256,7 @@ fn connections_between_tasks_are_opened_in_the_kernel_if_the_client_port_is_ephe
 
 #[test]
 fn replies_to_a_remote_task_need_no_entry_until_a_connection_is_opened_from_the_server_port() {
+    netdev::require_root!();
     let bench = Bench::with(overlay_over_v4).and(|tables| set_tasks(tables, [70, 0]));
     let mut offloaded = Offloaded::with_services(bench, 256);
     let syn_from =

@@ -6,6 +6,7 @@ use crate::prelude::*;
 
 #[test]
 fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchanged() {
+    netdev::require_root!();
     let offloaded = with_both_directions(|_| ());
     let tunnel = Some((ip(PEERS[0]), Vni::new(VNI).unwrap()));
     let flows = offloaded.flow_entries().map(|entry| entry.decision());
@@ -19,6 +20,7 @@ fn offloaded_tunnel_flow_records_peer_and_vni_and_leaves_the_inner_frame_unchang
 
 #[test]
 fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
+    netdev::require_root!();
     let changes: [fn(&mut Tables); 3] = [
         enable_encryption,
         |tables| *tables.port_mut(TUNNELS[0].0) = Default::default(),
@@ -41,6 +43,7 @@ fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
 
 #[test]
 fn encrypted_and_spoofed_tunnel_traffic_is_not_offloaded() {
+    netdev::require_root!();
     let mut offloaded = with_both_directions(enable_encryption);
     assert_eq!(offloaded.flows(), 0);
     offloaded.change(overlay_over_v4);
@@ -50,6 +53,7 @@ fn encrypted_and_spoofed_tunnel_traffic_is_not_offloaded() {
 
 #[test]
 fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
+    netdev::require_root!();
     let mut offloaded = with_both_directions(|tables| set_acl(tables, 0, &[ANY]));
     assert!(offloaded.send(0, &frame([0, 70], 0)));
     offloaded.disable_checksum_validation();

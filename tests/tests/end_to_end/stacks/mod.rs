@@ -103,7 +103,7 @@ fn random_for(seed: u64, number: u64) -> Random {
 
 fn describe_case(seed: u64, number: u64) -> String {
     let test = thread::current().name().unwrap_or_default().to_owned();
-    let form = short_or_full("HEDDLE_SHORT_FORMS=1 ", "");
+    let form = short_or_full("", "HEDDLE_FULL=1 ");
     format!(
         "stack {number} of seed {seed} differs from the model. To repeat it, and without HEDDLE_STACK the stacks before it:\n\
          {form}HEDDLE_SEED={seed} HEDDLE_STACK={number} tests/cargo test --test end_to_end -- --include-ignored --exact {test}"

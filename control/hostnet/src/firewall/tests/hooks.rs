@@ -5,6 +5,7 @@ use super::*;
 
 #[test]
 fn iptables_rules_before_and_after_routing_are_evaluated() {
+    netdev::require_root!();
     let cases = [
         ("raw", "PREROUTING -i out -j DROP", "bpp"),
         ("raw", "PREROUTING -i uplink -j DROP", "pbb"),
@@ -32,6 +33,7 @@ fn iptables_rules_before_and_after_routing_are_evaluated() {
 
 #[test]
 fn chain_priority_decides_whether_rules_see_translated_addresses() {
+    netdev::require_root!();
     let cases = [
         ("prerouting priority 10", "fib saddr . mark . iif oif missing drop", "pppppp"),
         ("prerouting priority -300", "fib saddr . iif oif 0 drop", "pppppp"),
@@ -55,6 +57,7 @@ fn chain_priority_decides_whether_rules_see_translated_addresses() {
 
 #[test]
 fn suggested_commands_override_policies_before_and_after_routing() {
+    netdev::require_root!();
     let iptables = BACKENDS.into_iter().flat_map(|backend| {
         ["raw -P PREROUTING", "mangle -P PREROUTING", "mangle -P POSTROUTING"]
             .map(|chain| format!("iptables-{backend} -w -t {chain} DROP"))
@@ -81,6 +84,7 @@ fn suggested_commands_override_policies_before_and_after_routing() {
 
 #[test]
 fn disabled_forwarding_on_the_uplink_is_reported() {
+    netdev::require_root!();
     in_test_netns(|_| {
         let (endpoint, remote) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
@@ -99,6 +103,7 @@ fn disabled_forwarding_on_the_uplink_is_reported() {
 
 #[test]
 fn rule_that_drops_replies_from_a_published_port_is_reported() {
+    netdev::require_root!();
     in_test_netns(|_| {
         let (source, destination) = ([198, 51, 100, 1].into(), [240, 0, 0, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
@@ -119,6 +124,7 @@ fn rule_that_drops_replies_from_a_published_port_is_reported() {
 
 #[test]
 fn input_drop_policy_blocks_the_gateway_address() {
+    netdev::require_root!();
     in_test_netns(|_| {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
         sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");

@@ -129,6 +129,7 @@ fn open_monitor(host: &TempNetns, sources: Vec<IpAddr>) -> FibMonitor {
 
 #[test]
 fn peer_routes_follow_the_kernel_routing_table() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.3 nexthop via 192.0.2.2");
     lan.host.ip("-6 route add 2001:db8:1::/64 nexthop via 2001:db8::3 nexthop via 2001:db8::2");
@@ -170,6 +171,7 @@ fn peer_routes_follow_the_kernel_routing_table() {
 
 #[test]
 fn nexthop_objects_resolve_with_and_without_compat_mode() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.host.ip("nexthop add id 1 via 192.0.2.2 dev eth0; nexthop add id 2 via 192.0.2.3 dev eth0");
     lan.host.ip("nexthop add id 3 group 1/2");
@@ -188,6 +190,7 @@ fn nexthop_objects_resolve_with_and_without_compat_mode() {
 
 #[test]
 fn failed_or_changed_neighbours_are_detected_without_traffic() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
     lan.set_peer(1, "198.51.100.1");
@@ -222,6 +225,7 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
 
 #[test]
 fn peer_is_unreachable_while_the_device_is_down_or_missing() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.set_peer(1, "192.0.2.2");
     lan.expect_via(1, &[2]);
@@ -244,6 +248,7 @@ fn peer_is_unreachable_while_the_device_is_down_or_missing() {
 
 #[test]
 fn managed_neighbour_entries_are_reused_after_a_restart() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.set_peer(1, "192.0.2.2");
     lan.set_peer(2, "192.0.2.3");
@@ -265,6 +270,7 @@ fn managed_neighbour_entries_are_reused_after_a_restart() {
 
 #[test]
 fn external_routes_with_several_next_hops_fall_back_to_the_kernel() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.host.ip("route add default via 192.0.2.2; -6 route add default via 2001:db8::3");
     lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
@@ -295,6 +301,7 @@ fn external_routes_with_several_next_hops_fall_back_to_the_kernel() {
 
 #[test]
 fn managed_neighbour_entry_inherited_in_a_hot_restart_is_released() {
+    netdev::require_root!();
     let mut lan = Lan::new();
     lan.set_peer(1, "192.0.2.3");
     lan.expect_via(1, &[3]);

@@ -122,6 +122,7 @@ async fn wait_for(prober: &Prober, mtu: u16, state: State) {
 
 #[test]
 fn mtu_changes_are_detected_with_and_without_icmp_errors() {
+    netdev::require_root!();
     for (is_v4, is_routed) in [(true, true), (true, false), (false, true), (false, false)] {
         let topology = Topology::new(is_v4, is_routed);
         topology.with_prober(async |prober| {
@@ -139,6 +140,7 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
 
 #[test]
 fn icmp_too_big_for_a_tunnel_packet_lowers_the_mtu_and_probes_confirm_it() {
+    netdev::require_root!();
     for is_v4 in [true, false] {
         let topology = Topology::new(is_v4, true);
         topology.with_prober(async |prober| {
@@ -153,6 +155,7 @@ fn icmp_too_big_for_a_tunnel_packet_lowers_the_mtu_and_probes_confirm_it() {
 
 #[test]
 fn mtu_is_learned_from_icmp_errors_if_the_peer_ignores_echo_requests() {
+    netdev::require_root!();
     for is_v4 in [true, false] {
         let topology = Topology { raise_interval: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
         let sysctl = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
@@ -168,6 +171,7 @@ fn mtu_is_learned_from_icmp_errors_if_the_peer_ignores_echo_requests() {
 
 #[test]
 fn echo_replies_for_other_processes_are_ignored() {
+    netdev::require_root!();
     let topology = Topology::new(true, false);
     topology.with_prober(async |prober| {
         wait_for(prober, 1500, State::Complete).await;

@@ -40,6 +40,7 @@ fn sample_table() -> Table {
 
 #[test]
 fn nftables_table_can_be_replaced_listed_and_removed() {
+    crate::require_root!();
     let (namespace, _) = host_with_veth();
     namespace.run(|| {
         let mut nftables = Nftables::open().unwrap();

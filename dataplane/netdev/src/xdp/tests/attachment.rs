@@ -39,6 +39,7 @@ fn wait_for_counters(program: &Program, is_done: impl Fn(Counters) -> bool) {
 
 #[test]
 fn detach_removes_the_program_and_its_pins() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         for mode in [None, Some(Mode::Skb), Some(Mode::Driver)] {
             let mut program = Program::load(&pins, fixture.ifindex).unwrap();
@@ -56,6 +57,7 @@ fn detach_removes_the_program_and_its_pins() {
 
 #[test]
 fn removal_from_another_namespace_detaches_and_unpins_the_program() {
+    crate::require_root!();
     let fixture = Fixture::new();
     let pins = fixture.pins();
     let (program, _) = fixture.run(|| load_and_attach(&pins, fixture.ifindex));
@@ -69,6 +71,7 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
 
 #[test]
 fn dropping_an_unattached_program_removes_its_pins() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         drop(Program::load_with_rules(&pins, fixture.ifindex).unwrap());
         assert!(fixture.pin_names().is_empty());
@@ -77,6 +80,7 @@ fn dropping_an_unattached_program_removes_its_pins() {
 
 #[test]
 fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (mut program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
@@ -103,6 +107,7 @@ fn frames_are_redirected_to_the_af_xdp_socket_or_dropped_without_one() {
 
 #[test]
 fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
@@ -125,6 +130,7 @@ fn pinned_program_drops_frames_after_exit_and_is_reused_at_restart() {
 
 #[test]
 fn attaching_a_different_program_replaces_the_old_one_and_keeps_the_maps() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
         trigger_traffic();
@@ -148,6 +154,7 @@ fn attaching_a_different_program_replaces_the_old_one_and_keeps_the_maps() {
 
 #[test]
 fn pinned_map_with_another_layout_is_recreated() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         old_program.set_rules([MAC_RULE]).unwrap();
@@ -167,6 +174,7 @@ fn pinned_map_with_another_layout_is_recreated() {
 
 #[test]
 fn rules_of_the_previous_process_apply_until_rules_are_changed() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         old_program.set_rules([MAC_RULE]).unwrap();
@@ -194,6 +202,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
 
 #[test]
 fn maps_have_room_for_two_full_rule_sets_during_an_update() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
         let mac_rules = |from| (from..).take(MAX_MACS).map(MacAddr::from_u64).map(Rule::Station);
@@ -206,6 +215,7 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
 
 #[test]
 fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (old_program, _) = load_and_attach(&pins, fixture.ifindex);
         let error = Program::load(&pins, fixture.ifindex).unwrap_err();
@@ -227,6 +237,7 @@ fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
 
 #[test]
 fn cleanup_removes_only_unlocked_bpf_pins() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (orphan, _) = load_and_attach(&pins, fixture.ifindex);
         Netlink::open().unwrap().delete(fixture.ifindex).unwrap();
@@ -244,6 +255,7 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
 
 #[test]
 fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         assert!(InheritedPins::hold(&pins, fixture.ifindex).unwrap().is_none());
         drop(load_and_attach(&pins, fixture.ifindex));
@@ -264,6 +276,7 @@ fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
 
 #[test]
 fn detach_succeeds_after_the_device_is_deleted() {
+    crate::require_root!();
     with_fixture(|fixture, pins| {
         let (program, _) = load_and_attach(&pins, fixture.ifindex);
         Netlink::open().unwrap().delete(fixture.ifindex).unwrap();
@@ -276,6 +289,7 @@ fn detach_succeeds_after_the_device_is_deleted() {
 
 #[test]
 fn loopback_falls_back_to_skb_mode_and_the_catch_all_program_rejects_rules() {
+    crate::require_root!();
     with_fixture(|_, pins| {
         let (mut program, attached) = load_and_attach(&pins, 1);
         assert_eq!(attached, Attached { mode: Mode::Skb, adoption: Adoption::New });
@@ -290,6 +304,7 @@ fn loopback_falls_back_to_skb_mode_and_the_catch_all_program_rejects_rules() {
 
 #[test]
 fn attach_from_another_namespace_fails() {
+    crate::require_root!();
     let (fixture, other_fixture) = (Fixture::new(), Fixture::new());
     let pins = fixture.pins();
     let mut program = fixture.run(|| Program::load(&pins, fixture.ifindex).unwrap());

@@ -98,6 +98,7 @@ fn vxlan_frame(family: usize, vni: u32) -> FrameSpec {
 
 #[test]
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
+    crate::require_root!();
     let vlan_rule = Rule::Vlan(Vid::new(257).unwrap());
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vlan_rule]);
     let insert_tag = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
@@ -122,6 +123,7 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
 
 #[test]
 fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
+    crate::require_root!();
     let rule_pool = vec![
         Rule::Station(ENDPOINT_MAC),
         Rule::Station(MacAddr([2, 0, 0, 0, 0, 7])),
@@ -161,6 +163,7 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
 
 #[test]
 fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[Rule::Station(ENDPOINT_MAC)]);
     for tags in [vec![], vec![(0x8100, 42)], vec![(0x88a8, 7), (0x8100, 42), (0x8100, 1)]] {
         let to = |destination| FrameSpec { destination, tags: tags.clone(), ..vxlan_frame(0, 7) };
@@ -173,6 +176,7 @@ fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
 
 #[test]
 fn port_range_is_inclusive() {
+    crate::require_root!();
     let rules = [0, 1].map(|family| port_rule(family, Transport::Tcp, 2047, 2049));
     let mut xdp = Classifier::with_rules(&rules);
     for family in [0, 1] {
@@ -190,6 +194,7 @@ fn port_range_is_inclusive() {
 
 #[test]
 fn vxlan_rule_matches_only_its_port_and_vni() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for family in [0, 1] {
         assert!(xdp.redirects(&vxlan_frame(family, 7)));
@@ -206,6 +211,7 @@ fn vxlan_rule_matches_only_its_port_and_vni() {
 
 #[test]
 fn ike_and_foreign_spis_pass_to_the_kernel() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[esp_rule(0), esp_rule(1)]);
     for family in [0, 1] {
         for (spi, is_ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
@@ -222,6 +228,7 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
 
 #[test]
 fn ip_options_and_extension_headers_are_skipped() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for option_words in 0..=10 {
         let mut spec = vxlan_frame(0, 7);
@@ -247,6 +254,7 @@ fn ip_options_and_extension_headers_are_skipped() {
 
 #[test]
 fn later_fragments_get_the_verdict_of_the_first() {
+    crate::require_root!();
     let udp_rule = |family| port_rule(family, Transport::Udp, 67, 67);
     let mut xdp = Classifier::with_rules(&[udp_rule(0), udp_rule(1)]);
     for family in [0, 1] {
@@ -267,6 +275,7 @@ fn later_fragments_get_the_verdict_of_the_first() {
 
 #[test]
 fn fragmented_vxlan_passes_to_the_kernel_and_is_counted() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7), vxlan_rule(1, 4789, 7)]);
     for family in [0, 1] {
         let first_fragment = |vni| as_fragment(vxlan_frame(family, vni), true).encode();
@@ -290,6 +299,7 @@ fn as_fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
 
 #[test]
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
+    crate::require_root!();
     let mut xdp = Classifier::with_rules(&[vxlan_rule(0, 4789, 7)]);
     for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
         let mut frame = vxlan_frame(0, vni).encode();

@@ -63,6 +63,7 @@ fn fanout_group() -> impl FnMut(&[u8]) -> usize {
 
 #[test]
 fn fanout_is_symmetric_and_uses_all_sockets() {
+    netdev::require_root!();
     let mut socket_for = fanout_group();
     let mut used_sockets: [HashSet<usize>; 5] = Default::default();
     for flow in 0..67 {
@@ -79,6 +80,7 @@ fn fanout_is_symmetric_and_uses_all_sockets() {
 
 #[test]
 fn vlan_tag_does_not_change_the_fanout_socket() {
+    netdev::require_root!();
     let mut socket_for = fanout_group();
     for flow in 0..67 {
         let [client, server] = endpoints(flow);
@@ -90,6 +92,7 @@ fn vlan_tag_does_not_change_the_fanout_socket() {
 
 #[test]
 fn all_fragments_of_a_packet_reach_one_socket() {
+    netdev::require_root!();
     let (mut socket_for, mut used_sockets) = (fanout_group(), HashSet::new());
     for host in 0..67 {
         let [client, mut server] = endpoints(host);

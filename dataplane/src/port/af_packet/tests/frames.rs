@@ -24,6 +24,7 @@ const VLAN_TAG_STACKS: [&[(u16, u16)]; 5] = [
 /// tags.
 #[test]
 fn vlan_tagged_frames_are_sent_and_received_unchanged() {
+    netdev::require_root!();
     let mut veth = Veth::new();
     for (mark, tags) in (1..).zip(VLAN_TAG_STACKS) {
         let plain_frame = (with_tags(&frame(UNICAST_MAC, mark), tags), Offload::PLAIN);
@@ -40,6 +41,7 @@ fn vlan_tagged_frames_are_sent_and_received_unchanged() {
 
 #[test]
 fn outgoing_frames_are_not_received() {
+    netdev::require_root!();
     for sockets in [1, 2] {
         let mut veth = Veth::with_options(Options { sockets, ..Options::default() });
         let host_queue = open_queues(&veth.switch, veth.near_ifindex, Options::default()).remove(0);
@@ -52,6 +54,7 @@ fn outgoing_frames_are_not_received() {
 
 #[test]
 fn multicast_socket_receives_only_multicast_and_never_transmits() {
+    netdev::require_root!();
     let (frames, membership) = (Frames::Groups, Membership::AllMulticast);
     for sockets in [1, 2] {
         let options = Options { sockets, frames, membership, ..Options::default() };

@@ -22,6 +22,7 @@ impl Veth {
 
 #[test]
 fn receive_status_distinguishes_a_deleted_device_from_a_down_one() {
+    netdev::require_root!();
     let mut veth = Veth::with_options(Options { sockets: 2, ..Options::default() });
     let mut netlink = veth.switch.netlink();
     netlink.set_down(veth.near_ifindex).unwrap();
@@ -42,6 +43,7 @@ fn receive_status_distinguishes_a_deleted_device_from_a_down_one() {
 
 #[test]
 fn receiving_resumes_after_a_link_flap() {
+    netdev::require_root!();
     let mut veth = Veth::new();
     for _ in 0..3 {
         veth.switch.netlink().set_down(veth.near_ifindex).unwrap();
@@ -57,6 +59,7 @@ fn receiving_resumes_after_a_link_flap() {
 
 #[test]
 fn device_moved_to_another_namespace_is_reported_gone() {
+    netdev::require_root!();
     let mut veth = Veth::new();
     veth.switch.netlink().move_to(veth.near_ifindex, &veth.container.netns).unwrap();
     veth.assert_status(ReceiveStatus::Gone);
@@ -64,6 +67,7 @@ fn device_moved_to_another_namespace_is_reported_gone() {
 
 #[test]
 fn transmit_on_a_deleted_device_fails() {
+    netdev::require_root!();
     let mut veth = Veth::new();
     veth.switch.netlink().delete(veth.near_ifindex).unwrap();
     let refused = veth.transmit(&frame(UNICAST_MAC, 0), Offload::PLAIN);
@@ -73,12 +77,14 @@ fn transmit_on_a_deleted_device_fails() {
 
 #[test]
 fn open_error_names_the_missing_device() {
+    netdev::require_root!();
     let error = TempNetns::create().run(|| socket::open(4711, &Options::default())).unwrap_err();
     assert!(error.to_string().starts_with("packet socket on device 4711: bind: No such device"));
 }
 
 #[test]
 fn socket_buffer_overflows_are_counted() {
+    netdev::require_root!();
     let mut veth = Veth::with_options(Options { receive_bytes: 128 << 10, ..Options::default() });
     for round in 1..=3 {
         (0..FLOOD_FRAMES).for_each(|_| veth.send_frame());

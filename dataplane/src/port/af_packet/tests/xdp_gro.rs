@@ -14,6 +14,7 @@ const HEADERS_LEN: usize = 14 + 20 + 20;
 /// still reports `rx-gro`, but the kernel does not coalesce.
 #[test]
 fn xdp_program_in_skb_mode_disables_gro() {
+    netdev::require_root!();
     let (mut veth, bpffs) = (Veth::new(), Bpffs::mount());
     // Without offloads, the sender's kernel segments in software.
     veth.container.run(|| ethtool::set_offloads("eth0", false)).unwrap();

@@ -36,6 +36,7 @@ impl Host {
 
 #[test]
 fn gso_batches_are_regrouped_into_maximum_size_messages() {
+    netdev::require_root!();
     let mut host =
         Host::in_namespace(&TempNetns::create(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
     let sent = payloads(100, 1472, 67);
@@ -56,6 +57,7 @@ proptest! {
         ),
         v6 in any::<bool>(),
     ) {
+        netdev::require_root!(Ok(()));
         let options = Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT);
         let mut host = Host::in_namespace(&TempNetns::create(), &options);
         for (shapes, takes_batches) in rounds {
@@ -74,6 +76,7 @@ proptest! {
 
 #[test]
 fn gro_batches_stay_unsplit_only_on_the_esp_port() {
+    netdev::require_root!();
     let mut host = Host::on_loopback(LOOPBACK[0]);
     let sent = payloads(7, 1400, 1400);
     host.transmit_batches(&[&sent]);
@@ -82,6 +85,7 @@ fn gro_batches_stay_unsplit_only_on_the_esp_port() {
 
 #[test]
 fn each_datagram_of_a_failed_gso_batch_counts_as_a_drop() {
+    netdev::require_root!();
     let mut host = Host::with_ethernet_mtu(LOOPBACK[0]);
     let sent = payloads(7, 1476, 67);
     let refused = host.transmit_batches(&[&sent]);

@@ -23,6 +23,7 @@ fn reopen(namespace: &TempNetns, options: &Options) -> Vec<Sockets> {
 
 #[test]
 fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
+    netdev::require_root!();
     for address in LOOPBACK {
         let namespace = TempNetns::create();
         let options = Options::on(address, PORT);
@@ -39,6 +40,7 @@ fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
 
 #[test]
 fn open_fails_if_the_port_is_bound_even_with_reuseport() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
     let expected = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
@@ -57,6 +59,7 @@ fn open_fails_if_the_port_is_bound_even_with_reuseport() {
 
 #[test]
 fn open_rejects_a_non_local_address_or_a_socket_count_of_zero() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let address: IpAddr = address.parse().unwrap();
@@ -69,6 +72,7 @@ fn open_rejects_a_non_local_address_or_a_socket_count_of_zero() {
 
 #[test]
 fn transmit_sockets_receive_nothing() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();

@@ -12,6 +12,7 @@ const DATAGRAM_SIZES: [usize; 12] =
 
 #[test]
 fn outer_headers_are_reconstructed_for_a_received_datagram() {
+    netdev::require_root!();
     for address in LOOPBACK {
         let mut host = Host::on_loopback(address);
         let (to, sent) = (host.local, payload(3, 1, 257));
@@ -27,6 +28,7 @@ fn outer_headers_are_reconstructed_for_a_received_datagram() {
 
 #[test]
 fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
+    netdev::require_root!();
     for address in LOOPBACK {
         let mut host = Host::on_loopback(address);
         // Each round uses another order of the sizes.
@@ -44,6 +46,7 @@ fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
 
 #[test]
 fn gro_batch_of_the_predicted_size_is_not_copied() {
+    netdev::require_root!();
     for size in [1472, 8972] {
         let mut host = Host::on_loopback(LOOPBACK[0]);
         let sent = payloads(64_000 / size, size, size);
@@ -60,6 +63,7 @@ fn gro_batch_of_the_predicted_size_is_not_copied() {
 
 #[test]
 fn empty_and_maximum_size_datagrams_arrive() {
+    netdev::require_root!();
     for (address, max_len) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
         let namespace = TempNetns::create();
         let mut host = Host::in_namespace(&namespace, &Options::on(address, PORT));
@@ -74,6 +78,7 @@ fn empty_and_maximum_size_datagrams_arrive() {
 
 #[test]
 fn without_memory_datagrams_are_dropped_and_counted() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let mut sender = Host::in_namespace(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
@@ -95,6 +100,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
 
 #[test]
 fn socket_buffer_overflows_are_counted() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
     let mut host = Host::in_namespace(&namespace, &options);

@@ -23,6 +23,7 @@ proptest! {
     fn packets_of_each_flow_arrive_in_order(
         packets in prop::collection::vec((0u8..5, 0usize..4, 0u8..2), 1..600), v6 in any::<bool>()
     ) {
+        netdev::require_root!(Ok(()));
         let mut host = Host::on_loopback(LOOPBACK[usize::from(v6)]);
         let to = host.local;
         let sizes = [1400, 2000, 67, 1];
@@ -47,6 +48,7 @@ proptest! {
 
 #[test]
 fn flows_get_distinct_and_stable_source_ports() {
+    netdev::require_root!();
     let mut host = Host::on_loopback(LOOPBACK[0]);
     let mut ports = HashSet::new();
     for flow in 60_000..60_008 {
@@ -61,6 +63,7 @@ fn flows_get_distinct_and_stable_source_ports() {
 
 #[test]
 fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
+    netdev::require_root!();
     let namespace = TempNetns::create();
     let options = Options { workers: 3, sending: 67, ..Options::on(LOOPBACK[1], PORT) };
     let mut hosts: Vec<_> =
@@ -77,6 +80,7 @@ fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
 
 #[test]
 fn datagrams_above_the_mtu_fail_and_others_are_sent() {
+    netdev::require_root!();
     for address in LOOPBACK {
         let mut host = Host::with_ethernet_mtu(address);
         let headers_len = if address.is_ipv4() { 42 } else { 62 };
@@ -94,6 +98,7 @@ fn datagrams_above_the_mtu_fail_and_others_are_sent() {
 
 #[test]
 fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
+    netdev::require_root!();
     let mut host = Host::on_loopback(LOOPBACK[0]);
     let (to, bytes) = (host.local, payload(1, 1, 100));
     let valid_frame = frame(to, 50_000, 0, &bytes);
@@ -119,6 +124,7 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
 
 #[test]
 fn full_send_buffer_counts_as_a_queue_full_drop() {
+    netdev::require_root!();
     let (namespace, peer) = (TempNetns::create(), TempNetns::create());
     namespace.bring_up(namespace.add_veth("near", &peer)[0], 1);
     let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };

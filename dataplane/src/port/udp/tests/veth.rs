@@ -9,6 +9,7 @@ use super::*;
 /// Datagrams that are segmented (GSO) and coalesced (GRO) on the way arrive intact and in order.
 #[test]
 fn gso_batches_cross_a_link_without_offloads() {
+    netdev::require_root!();
     let namespaces = [TempNetns::create(), TempNetns::create()];
     let indices = namespaces[0].add_veth("eth0", &namespaces[1]);
     for (host, (end, index)) in (1..).zip(namespaces.iter().zip(indices)) {

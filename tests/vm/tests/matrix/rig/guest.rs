@@ -177,8 +177,8 @@ impl Drop for Guest {
 }
 
 fn pack_image(machine: Machine, directory: &Path) {
-    let release_build = || Path::new(WORKSPACE).join("target/release/heddle");
-    let heddle = std::env::var_os("HEDDLE").map_or_else(release_build, PathBuf::from);
+    let quick_build = || Path::new(WORKSPACE).join("target/debug/heddle");
+    let heddle = std::env::var_os("HEDDLE").map_or_else(quick_build, PathBuf::from);
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/pack"))
         .args([&tools().join(machine.kernel.debian_suite()), directory, &heddle, Path::new(AGENT)])
         .status();
