@@ -1,4 +1,4 @@
-//! Fixtures for the tests of this and other crates. Most need root: see [`require_root!`].
+//! Fixtures for the tests of this and other crates. Most need root: see [`crate::require_root!`].
 
 use std::cell::Cell;
 use std::io::{self, Write};

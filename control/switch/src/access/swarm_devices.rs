@@ -112,10 +112,16 @@ impl Task {
             chain("postrouting", Hook::Postrouting, Match::Output("lo".to_owned())),
         ];
         let table = Table { name: TABLE_NAME.to_owned(), chains, ..Table::default() };
-        let frame_rule = Rule::new([], Action::Drop).unless_device_group(false, DEVICE_GROUP);
         change_tables(&netns, |nftables| {
             nftables.replace(&table)?;
-            if let Err(error) = nftables.replace_egress(TABLE_NAME, DEVICE_PREFIX, &frame_rule) {
+            let mut filter_frames = |rule: Rule| {
+                let rule = rule.unless_device_group(false, DEVICE_GROUP);
+                nftables.replace_egress(TABLE_NAME, DEVICE_PREFIX, &rule)
+            };
+            // The engine fails the task if its gratuitous ARP on a new device gets an error.
+            let result = filter_frames(Rule::discarding_frames([]))
+                .or_else(|_| filter_frames(Rule::new([], Action::Drop)));
+            if let Err(error) = result {
                 tracing::debug!(%error, "cannot filter the packet sockets of a starting task");
             }
             Ok(())

@@ -121,6 +121,8 @@ fn a_starting_task_sends_nothing_by_devices_that_come_before_or_after_heddles() 
         assert!(!sends_packets(number));
         if has_device_prefix_hooks() {
             assert!(!sends_frames(number));
+            // The engine's announcement must not fail.
+            Raw::open(&task, &format!("eth{number}")).send(&[0xff; 60], Offload::PLAIN);
         }
     }
     testbed.remove("endpoints", "task").unwrap();

@@ -184,6 +184,16 @@ impl Rule {
         Self { action: vec![expression("notrack", &[])], ..Self::new(conditions, Action::Accept) }
     }
 
+    /// A rule for a device's egress that discards frames without an error for their sender, which
+    /// [`Action::Drop`] would return. It forwards them to the index 0, which no device has, and so
+    /// needs `CONFIG_NFT_FWD_NETDEV`.
+    pub fn discarding_frames(conditions: impl IntoIterator<Item = Match>) -> Self {
+        const NFTA_FWD_SREG_DEV: u16 = 1;
+        let index = expression("immediate", &[u32_attr(1, REG_1), data_attribute(2, &[0; 4])]);
+        let action = vec![index, numeric_expr("fwd", &[(NFTA_FWD_SREG_DEV, REG_1)])];
+        Self { action, ..Self::new(conditions, Action::Accept) }
+    }
+
     /// Restricts the rule to packets whose input device, or else output device, is not in this
     /// device group.
     #[must_use]
