@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::wait_until;
 
-/// Timers cause about 20. Load can only lower the rate.
+/// An idle switch with four ports has about 60. Load can only lower the rate.
 const MAX_WAKEUPS_PER_SECOND: f64 = 100.0;
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 

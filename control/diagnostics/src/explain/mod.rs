@@ -73,14 +73,14 @@ pub enum Error {
 
 const DNS_PORT: u16 = 53;
 
-/// An ingress frame, with the host kernel's routing and firewall result if it passes through the
-/// kernel first.
 /// A flow that heddle passes to the host's kernel: its ingress port, and its sockets before SNAT.
 struct ToKernel {
     port: PortId,
     sockets: [SocketAddr; 2],
 }
 
+/// An ingress frame, with the host kernel's routing and firewall result if it passes through the
+/// kernel first.
 type Ingress = (IngressFrame, Option<KernelVerdict>);
 
 /// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation
