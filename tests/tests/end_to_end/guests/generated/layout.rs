@@ -65,4 +65,8 @@ impl Station {
     pub(super) fn is_trunk(&self) -> bool {
         self.vlans.len() > 1
     }
+
+    pub(super) fn other_host(&self, host: usize) -> usize {
+        self.hosts[usize::from(self.hosts[0] == host)]
+    }
 }

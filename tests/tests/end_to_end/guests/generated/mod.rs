@@ -93,7 +93,7 @@ impl Run<'_> {
                 self.announce(number, vlan, virtual_addresses(vlan));
             }
             (Some(old_host), _) => {
-                let host = guest.hosts[usize::from(guest.hosts[0] == old_host)];
+                let host = guest.other_host(old_host);
                 println!("{number} migrates to host {host}");
                 self.stop_station(number);
                 self.start_station(&guest, host);

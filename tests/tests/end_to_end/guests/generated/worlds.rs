@@ -84,6 +84,10 @@ pub(super) struct HeddleWorld<'a> {
     hosts: Hosts<'a>,
     /// Each running station's TAP, and the VLAN that is untagged on it.
     taps: BTreeMap<u8, (Tap, u16)>,
+    is_cluster: bool,
+    /// The guest that has started last in a cluster, and the host that it does not run on.
+    last_move: Option<(u8, usize)>,
+    move_count: usize,
 }
 
 impl<'a> HeddleWorld<'a> {
@@ -116,7 +120,28 @@ impl<'a> HeddleWorld<'a> {
                 hosts.add_remote(host, station.number, station.hosts[0]);
             }
         }
-        Self { hosts, taps: BTreeMap::new() }
+        let is_cluster = layout.fabric == Fabric::Cluster;
+        Self { hosts, taps: BTreeMap::new(), is_cluster, last_move: None, move_count: 0 }
+    }
+
+    /// Waits until all hosts know that the last guest has left its other host. If it returned
+    /// sooner, a host could forward to it by the old record, and then apply the withdrawal.
+    fn finish_last_move(&mut self) {
+        let Some((number, old_host)) = self.last_move.take() else { return };
+        let old_host = self.hosts.on(old_host);
+        wait_until("the old host has released the guest", || {
+            let reason = old_host.port(&format!("vm{number}")).reason;
+            reason.is_some_and(|reason| reason.starts_with("standby"))
+        });
+        // A host's records in a network are applied in order, so this one follows the withdrawal.
+        self.move_count += 1;
+        let table = format!("/v1/networks/vms/records/move-{}", self.move_count);
+        old_host.request("PUT", &format!("{table}/done"), r#"{ "value": "" }"#).unwrap();
+        for host in (0..self.hosts.hosts.len()).map(|host| self.hosts.on(host)) {
+            wait_until("every host has the withdrawal", || {
+                host.request("GET", &table, "").unwrap()["records"] != json!([])
+            });
+        }
     }
 }
 
@@ -157,6 +182,10 @@ fn create_ports(hosts: &Hosts<'_>, layout: &Layout, station: &Station) {
 
 impl World for HeddleWorld<'_> {
     fn attach(&mut self, station: &Station, host: usize) {
+        self.finish_last_move();
+        if self.is_cluster && station.kind == Kind::Guest {
+            self.last_move = Some((station.number, station.other_host(host)));
+        }
         let name = format!("hdv-vm{}", station.number);
         let tap = match station.kind {
             Kind::Guest => Tap::open(&self.hosts.hosts[host], &name).unwrap(),
