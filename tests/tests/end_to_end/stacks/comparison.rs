@@ -10,6 +10,7 @@ use super::leftovers::HostState;
 use super::model::{Check, Client, Model};
 use super::observation::{Observer, Outcome};
 use super::stack::{Driver, Stack};
+use super::stale_exit;
 use super::step::Step;
 use super::swarm::Swarm;
 
@@ -108,6 +109,7 @@ impl<'a> Comparison<'a> {
 
     fn wait_for_tasks(&self) -> Result<Inventory, Differences> {
         poll(TASK_TIMEOUT, || {
+            stale_exit::repair(self.swarm).map_err(|reason| vec![reason])?;
             Inventory::take(self.swarm, &self.stack).map_err(|reason| vec![reason])
         })
     }

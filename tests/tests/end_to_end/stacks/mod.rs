@@ -18,6 +18,7 @@ mod model;
 mod observation;
 mod probe;
 mod stack;
+mod stale_exit;
 mod step;
 mod swarm;
 mod yaml;
