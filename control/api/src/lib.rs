@@ -53,6 +53,7 @@ mod swarm;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod unenforced_rules;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};

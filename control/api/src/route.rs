@@ -48,6 +48,7 @@ enum Target<'a> {
     /// `/v1/swarm` or `/v1/swarm/RESOURCE`.
     Swarm(Option<&'a str>),
     Names,
+    UnenforcedRules,
     Status,
     Reload,
     MigrateNetworks,
@@ -131,6 +132,7 @@ impl Api {
                 Ok(ApiResponse::ok(names::local(&self.daemon.borrow())))
             }
             (&Method::PUT, Target::Names) => self.set_names(body),
+            (&Method::PUT, Target::UnenforcedRules) => self.set_unenforced_rules(body),
             (&Method::GET, Target::Status) => {
                 Ok(ApiResponse::ok(crate::status::Status::of(&self.daemon.borrow())))
             }
@@ -216,6 +218,7 @@ impl<'a> Target<'a> {
             ("observe", _) => Self::Observe,
             ("service-names", _) => Self::ServiceNames,
             ("names", _) => Self::Names,
+            ("unenforced-rules", _) => Self::UnenforcedRules,
             ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
             ("migrate-networks", _) => Self::MigrateNetworks,

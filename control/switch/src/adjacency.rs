@@ -42,7 +42,7 @@ pub struct PeerPaths {
     pub(crate) cluster_peers: BTreeSet<String>,
     pub(crate) links: LinkStates,
     /// The addresses of the host's devices, for access rules.
-    pub(crate) host_addresses: Vec<std::net::IpAddr>,
+    pub(crate) host_addresses: crate::compile::policy::zones::HostAddresses,
     /// The resolved addresses and the log writer of each endpoint that has rules or is observed, by
     /// name.
     pub(crate) bindings: BTreeMap<String, pipelines::tables::policy::Binding>,

@@ -22,6 +22,7 @@ pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     write_services(&mut page, snapshot);
     write_dns(&mut page, snapshot);
     write_connection_log(&mut page, snapshot);
+    write_unenforced_rules(&mut page, snapshot);
     write_cluster(&mut page, snapshot);
     page.into_text()
 }
@@ -36,6 +37,13 @@ fn write_connection_log(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help =
         "Connections, denied packets and denied DNS names that the connection log has missed.";
     page.add_value("observed_missed_total", help, snapshot.missed_connections);
+}
+
+fn write_unenforced_rules(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let containers = snapshot.unenforced_rules.iter();
+    let samples = containers.map(|(name, count)| ([("container", name.as_str())], count));
+    let help = "A Docker container's lists of access rules that nothing enforces.";
+    page.family("unenforced_rules", help, samples);
 }
 
 fn write_process(page: &mut Page, snapshot: &MetricsSnapshot) {

@@ -50,6 +50,8 @@ pub(super) struct MetricsSnapshot {
     /// The counts of the connection log, with their network, direction and verdict.
     pub(super) logged_connections: Vec<([String; 3], u64)>,
     pub(super) missed_connections: u64,
+    /// How many lists of rules have not reached heddle, by container.
+    pub(super) unenforced_rules: BTreeMap<String, usize>,
     /// Cached DNS responses, queries in flight, and containers with a DNS listener.
     pub(super) dns_gauges: [usize; 3],
     /// The cluster's members; empty if this host is not in a cluster.
@@ -103,6 +105,9 @@ impl Collector {
         snapshot.read_objects(daemon);
         snapshot.read_dataplane(switch);
         snapshot.read_connection_log(switch);
+        for gap in switch.unenforced_rules() {
+            *snapshot.unenforced_rules.entry(gap.container.clone()).or_default() += 1;
+        }
         snapshot.cluster = cluster::View::of(daemon);
         let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
         let has_connections = switch.plane.entries_created()[0] > 0;

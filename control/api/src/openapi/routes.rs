@@ -209,6 +209,8 @@ fn process_routes() -> Vec<Operation> {
             .returns(response::<diagnostics::containers::Labels>()),
         Operation::new("put", "/v1/names", "Replace Docker's names for networks.")
             .body(request::<crate::names::NetworkNames>()),
+        Operation::new("put", "/v1/unenforced-rules", "Report rules that have not reached heddle.")
+            .body(request::<crate::unenforced_rules::UnenforcedRules>()),
         Operation::new("get", "/v1/secrets", secrets_summary).returns(response::<Secrets>()),
         Operation::new("get", "/v1/doctor", "Get what heddle needs from its host.")
             .returns(response::<DoctorInput>())

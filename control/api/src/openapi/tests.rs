@@ -45,6 +45,7 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get status",
     r#"put names {"networks": {"docker-0123456789ab": "web"}}"#,
     "get names",
+    r#"put unenforced-rules {"gaps": [{"container": "a", "problem": "b", "fix": "c"}]}"#,
     r#"put swarm/plugin {"error": "no space"}"#,
     "get doctor",
     "post doctor",

@@ -20,7 +20,7 @@ use crate::document::values::{
     self, ADDRESS, BOOLEAN, DEVICE_NAME, DURATION, IP_PREFIX, MTU_OR_AUTO, NAME, ValueError,
 };
 use crate::document::{Format, Table, integer, keys, list, map, table};
-use crate::policy::{AccessRule, PolicyKeys, RULES, Scope};
+use crate::policy::{PolicyKeys, RULES, Scope, Statement};
 use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
@@ -152,7 +152,7 @@ keys! {
     /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the
     /// first match wins. They apply if none of the endpoint's own rules matches. If there are rules
     /// and none matches, the flow is denied.
-    acl: Vec<AccessRule> = list(&RULES), json: network.acl.as_ref().map(text::strings);
+    acl: Vec<Statement> = list(&RULES), json: network.acl.as_ref().map(text::strings);
     /// What [a plain name](policy.md#subjects) in these rules means. Docker's driver sets it.
     acl_scope: Scope = Scope::FORMAT, default: "endpoint";
     /// The default of its endpoints' `acl_audit`.

@@ -4,6 +4,7 @@
 mod domain;
 pub(crate) mod released;
 pub(crate) mod rule;
+mod statement;
 mod subject;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,8 @@ use crate::schema::shape::Shape;
 use released::Rule;
 
 pub use domain::Domain;
-pub use rule::{AccessRule, RuleError, protocol_word};
+pub use rule::{AccessRule, Direction, RuleError, protocol_word};
+pub(crate) use statement::Statement;
 pub use subject::{Selection, Subject, Zone};
 
 /// The rules of one endpoint or network, with their settings. An endpoint takes a setting that is
@@ -53,7 +55,7 @@ keywords!(Scope { "endpoint" => Endpoint, "container" => Container, "task" => Ta
 
 /// The declarations of a policy's keys in `[[port]]` or `[[network]]`.
 pub(crate) struct PolicyKeys {
-    pub(crate) acl: Key<Vec<AccessRule>>,
+    pub(crate) acl: Key<Vec<Statement>>,
     pub(crate) scope: Key<Scope>,
     pub(crate) audit: Key<bool>,
     pub(crate) dns_filter: Key<bool>,
@@ -90,7 +92,7 @@ impl Policy {
         self.scope == Scope::Endpoint
             && self.is_audit.is_none()
             && self.filters_dns.is_none()
-            && self.subjects().all(Subject::is_basic)
+            && self.rules.iter().flatten().all(AccessRule::is_basic)
     }
 
     /// The sources and destinations of all rules.
@@ -128,14 +130,21 @@ impl Policy {
 
 fn read_rules(
     fields: &mut Fields<'_>,
-    key: Key<Vec<AccessRule>>,
+    key: Key<Vec<Statement>>,
     scope: Scope,
     is_endpoint: bool,
 ) -> Vec<AccessRule> {
+    let entries = Vec::from_iter(fields.list_with_paths(key));
+    let counts = entries.iter().flat_map(|(_, entry)| entry).map(Statement::rule_count);
+    let count = counts.fold(0, usize::saturating_add);
+    fields.check_length("acl", count, MAX_RULES, " rules");
+    if count > MAX_RULES {
+        return Vec::new();
+    }
     let mut rules = Vec::new();
     let mut first_problem = None;
-    for (path, entry) in fields.list_with_paths(key) {
-        for rule in entry {
+    for (path, entry) in entries {
+        for rule in entry.iter().flat_map(Statement::rules) {
             if first_problem.is_none()
                 && let Some((expected, advice)) = conflict(&rule, scope, is_endpoint)
             {
@@ -146,7 +155,6 @@ fn read_rules(
             rules.push(rule);
         }
     }
-    fields.check_length("acl", rules.len(), MAX_RULES, " rules");
     if let Some(problem) = first_problem {
         fields.report(problem);
     }
@@ -158,6 +166,15 @@ fn conflict(rule: &AccessRule, scope: Scope, is_endpoint: bool) -> Option<(&'sta
     if is_endpoint && rule.from.is_some() && rule.to.is_some() {
         let expected = "`from` or `to`, since the endpoint itself is the other end";
         return Some((expected, "only a network's rules may have both".to_owned()));
+    }
+    let names_itself = match rule.direction {
+        Some(Direction::In) => rule.to.is_some(),
+        Some(Direction::Out) => rule.from.is_some(),
+        None => false,
+    };
+    if is_endpoint && names_itself {
+        let expected = "`in` with `from`, or `out` with `to`";
+        return Some((expected, "the endpoint itself is the other end".to_owned()));
     }
     if scope == Scope::Endpoint {
         return None;
@@ -174,16 +191,16 @@ fn conflict(rule: &AccessRule, scope: Scope, is_endpoint: bool) -> Option<(&'sta
 const MAX_RULES: usize = 10_000;
 
 /// One entry of `acl`.
-pub(crate) const RULES: Format<Vec<AccessRule>> = Format::new(
+pub(crate) const RULES: Format<Vec<Statement>> = Format::new(
     Shape::text(
         "an access rule",
         "deny tcp to any port 25",
-        "^[\\s;]*([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])([\\s;][\\s\\S]*)?$",
+        "^([\\s;]|#[^\\n]*\\n)*([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])([\\s;][\\s\\S]*)?$",
     ),
     |node| {
         let expected = "a rule such as \"deny tcp to any port 25\"";
         let text: String = values::parse(node, expected)?;
-        AccessRule::parse_list(&text)
+        Statement::parse_list(&text)
             .map_err(|error| ValueError::bad_value(expected, error.to_string()))
     },
 );

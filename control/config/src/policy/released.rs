@@ -60,10 +60,10 @@ pub enum BadRule {
 }
 
 impl Rule {
-    /// The same rule if this type can express it. Otherwise a `deny` is widened to any address, and
-    /// an `allow` is omitted.
+    /// The same rule if this type can express it. Otherwise a `deny` is widened to any address and
+    /// direction, and an `allow` is omitted.
     pub(super) fn at_most(rule: &AccessRule) -> Option<Self> {
-        if rule.allows && !rule.subjects().all(Subject::is_basic) {
+        if rule.allows && !rule.is_basic() {
             return None;
         }
         let to_target = |subject: &Subject| match subject {
@@ -93,6 +93,7 @@ impl From<&Rule> for AccessRule {
     fn from(rule: &Rule) -> Self {
         Self {
             allows: rule.allows,
+            direction: None,
             protocol: rule.protocol,
             from: rule.from.as_ref().map(Subject::from),
             to: rule.to.as_ref().map(Subject::from),
@@ -117,8 +118,12 @@ impl FromStr for Rule {
     fn from_str(text: &str) -> Result<Self, BadRule> {
         let rule: AccessRule = text.parse().map_err(|error| match error {
             RuleError::Syntax(error) => error,
-            RuleError::Subject(word, _) => BadRule::Who(word),
+            RuleError::Subject(word, _) | RuleError::Url { url: word, .. } => BadRule::Who(word),
+            RuleError::TooMany(_) => BadRule::Word(text.to_owned()),
         })?;
+        if let Some(direction) = rule.direction {
+            return Err(BadRule::Word(direction.word().to_owned()));
+        }
         let unsupported = rule.subjects().find(|subject| !subject.is_basic());
         let converted = Self::at_most(&rule).filter(|_| unsupported.is_none());
         converted

@@ -1,4 +1,4 @@
-//! The grammar of access rules, such as `deny tcp to any port 25`.
+//! An access rule, such as `deny tcp to any port 25`, and its canonical form.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -7,7 +7,9 @@ use std::str::FromStr;
 use dataplane::wire::protocol;
 use thiserror::Error;
 
+use super::MAX_RULES;
 use super::released::BadRule;
+use super::statement::Statement;
 use super::subject::Subject;
 
 /// An access rule. A field that is `None` matches everything.
@@ -16,6 +18,8 @@ use super::subject::Subject;
 pub struct AccessRule {
     /// Whether matching flows are allowed.
     pub allows: bool,
+    /// `in` or `out`.
+    pub direction: Option<Direction>,
     /// The IP protocol. ICMP includes ICMPv6.
     pub protocol: Option<u8>,
     /// The initiator.
@@ -24,6 +28,29 @@ pub struct AccessRule {
     pub to: Option<Subject>,
     /// The responder's ports.
     pub ports: Option<RangeInclusive<u16>>,
+}
+
+/// Which end initiates a flow, as seen from the endpoint that applies a rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Direction {
+    /// The other end.
+    In,
+    /// The endpoint.
+    Out,
+}
+
+impl Direction {
+    pub(super) const fn word(self) -> &'static str {
+        match self {
+            Self::In => "in",
+            Self::Out => "out",
+        }
+    }
+
+    pub(super) fn parse(word: &str) -> Option<Self> {
+        [Self::In, Self::Out].into_iter().find(|found| found.word().eq_ignore_ascii_case(word))
+    }
 }
 
 /// A mistake in an access rule.
@@ -36,6 +63,17 @@ pub enum RuleError {
     /// A source or destination, and why it is invalid.
     #[error("`{0}`: {1}")]
     Subject(String, &'static str),
+    /// A URL stands in place of a destination.
+    #[error("`{url}` is a URL, and a rule has no scheme or path: write `{rule}` after the verdict")]
+    Url {
+        /// The URL.
+        url: String,
+        /// The protocol, destination and port of its server.
+        rule: String,
+    },
+    /// The text stands for more rules than this.
+    #[error("these are more than {0} rules, with one for each combination of a rule's lists")]
+    TooMany(usize),
 }
 
 /// IP protocol numbers by name. The first three entries must be the protocols that have ports.
@@ -55,24 +93,29 @@ pub fn protocol_word(number: u8) -> String {
 
 impl AccessRule {
     /// Parses at least one rule. A further one begins after a semicolon, or with a line's `allow`
-    /// or `deny`.
+    /// or `deny`. A rule with lists yields one for each combination.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, RuleError> {
-        let mut rules: Vec<String> = Vec::new();
-        for part in text.split(';') {
-            for (index, line) in part.trim().lines().enumerate() {
-                let first_word = line.split_whitespace().next().unwrap_or_default();
-                let has_verdict =
-                    ["allow", "deny"].iter().any(|word| word.eq_ignore_ascii_case(first_word));
-                match rules.last_mut() {
-                    Some(rule) if index > 0 && !has_verdict => rule.extend([" ", line]),
-                    _ => rules.push(line.to_owned()),
-                }
-            }
+        let statements = Statement::parse_list(text)?;
+        if statements.iter().map(Statement::rule_count).fold(0, usize::saturating_add) > MAX_RULES {
+            return Err(RuleError::TooMany(MAX_RULES));
         }
-        if rules.is_empty() {
-            return Err(BadRule::Verdict(text.trim().to_owned()).into());
-        }
-        rules.iter().map(|rule| rule.parse()).collect()
+        Ok(statements.iter().flat_map(Statement::rules).collect())
+    }
+
+    /// The direction of the flows that it matches. Unless it states one, only an endpoint's rule
+    /// has one: the end that it omits is the endpoint.
+    pub fn effective_direction(&self, is_of_endpoint: bool) -> Option<Direction> {
+        let implied = match (&self.from, &self.to) {
+            (None, Some(_)) => Some(Direction::Out),
+            (Some(_), None) => Some(Direction::In),
+            _ => None,
+        };
+        self.direction.or(implied.filter(|_| is_of_endpoint))
+    }
+
+    /// Whether version 0.3.0 could express it.
+    pub(super) fn is_basic(&self) -> bool {
+        self.direction.is_none() && self.subjects().all(Subject::is_basic)
     }
 
     /// Its source and its destination, as far as it has them.
@@ -81,73 +124,27 @@ impl AccessRule {
     }
 }
 
+/// Parses exactly one rule, so a port needs a protocol.
 impl FromStr for AccessRule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        let mut words = text.split_whitespace().peekable();
-        let allows = match words.next() {
-            Some(word) if word.eq_ignore_ascii_case("allow") => true,
-            Some(word) if word.eq_ignore_ascii_case("deny") => false,
-            first_word => {
-                return Err(BadRule::Verdict(first_word.unwrap_or_default().to_owned()).into());
-            }
-        };
-        let find_keyword = |word: &str| {
-            ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
-        };
-        let protocol_word = words.next_if(|word| find_keyword(word).is_none());
-        let protocol = protocol_word.map(parse_protocol).transpose()?.flatten();
-        let mut rule = Self { allows, protocol, from: None, to: None, ports: None };
-        let mut seen_keys = Vec::new();
-        while let Some(word) = words.next() {
-            let key = find_keyword(word).ok_or_else(|| BadRule::Word(word.to_owned()))?;
-            if seen_keys.contains(&key) {
-                return Err(BadRule::Twice(key).into());
-            }
-            seen_keys.push(key);
-            let value = words.next().ok_or(BadRule::Missing(key))?;
-            match key {
-                "from" => rule.from = Some(value.parse()?),
-                "to" => rule.to = Some(value.parse()?),
-                _ => rule.ports = Some(parse_ports(value)?),
-            }
+        let statement = Statement::parse(text)?;
+        if statement.has_bare_ports() {
+            return Err(BadRule::NoPorts("any".to_owned()).into());
         }
-        let has_ports = matches!(protocol, Some(protocol::TCP | protocol::UDP | protocol::SCTP));
-        if rule.ports.is_some() && !has_ports {
-            return Err(BadRule::NoPorts(protocol_word.unwrap_or("any").to_owned()).into());
-        }
-        if rule.from.is_some()
-            && let Some(domain) =
-                rule.subjects().find(|subject| matches!(subject, Subject::Domain(..)))
-        {
-            let reason = "a domain is a destination of the endpoint that resolves it, so its rule has no `from`";
-            return Err(RuleError::Subject(domain.to_string(), reason));
-        }
-        Ok(rule)
+        let rules = if statement.rule_count() == 1 { statement.rules() } else { Vec::new() };
+        rules.into_iter().next().ok_or(RuleError::TooMany(1))
     }
-}
-
-fn parse_protocol(word: &str) -> Result<Option<u8>, BadRule> {
-    if word.eq_ignore_ascii_case("any") {
-        return Ok(None);
-    }
-    let named_protocol = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
-    let number = named_protocol.map(|(_, number)| *number).or_else(|| word.parse().ok());
-    number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
-}
-
-fn parse_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {
-    let (first, last) = word.split_once('-').unwrap_or((word, word));
-    let range = first.parse().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
-    let range = range.filter(|range| *range.start() > 0 && !range.is_empty());
-    range.ok_or_else(|| BadRule::Port(word.to_owned()))
 }
 
 /// Formats the rule in canonical form, which parses back to the same rule.
 impl fmt::Display for AccessRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.allows { "allow" } else { "deny" })?;
+        if let Some(direction) = self.direction {
+            write!(f, " {}", direction.word())?;
+        }
         match self.protocol {
             Some(number) => write!(f, " {}", protocol_word(number))?,
             None => f.write_str(" any")?,

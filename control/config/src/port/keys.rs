@@ -11,7 +11,7 @@ use super::{Address, PORT_ADDRESS, Port};
 use crate::device::{Io, Netns};
 use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
 use crate::document::{Table, integer, keys, list, table};
-use crate::policy::{AccessRule, PolicyKeys, RULES, Scope};
+use crate::policy::{PolicyKeys, RULES, Scope, Statement};
 use crate::text;
 
 pub(super) const POLICY_KEYS: PolicyKeys = PolicyKeys {
@@ -69,7 +69,7 @@ keys! {
     limits: Table = table(&LIMITS), json: port.limits.to_json();
     /// [Access rules](policy.md#access-rules) of the endpoint, at most 10000, each naming only the
     /// other end of a flow. The first match wins; the network's rules are checked next.
-    acl: Vec<AccessRule> = list(&RULES), json: port.acl.as_ref().map(text::strings);
+    acl: Vec<Statement> = list(&RULES), json: port.acl.as_ref().map(text::strings);
     /// What [a plain name](policy.md#subjects) in these rules means. The container plugins set it.
     acl_scope: Scope = Scope::FORMAT, default: "endpoint";
     /// Log what the rules would deny, and deny nothing. The default is the network's setting.

@@ -191,6 +191,7 @@ struct IpamPool {
 pub(super) struct NetworkOptions {
     /// The name of heddle's network, as returned by `AllocateNetwork`.
     pub(super) name: Option<String>,
+    pub(super) acl: Option<String>,
     pub(super) anti_spoof: Option<String>,
     pub(super) host_route: Option<String>,
 }

@@ -47,6 +47,7 @@ mod swarm_objects;
 mod swarm_options;
 mod tasks;
 mod translate;
+mod unenforced_rules;
 
 use std::convert::Infallible;
 use std::path::Path;

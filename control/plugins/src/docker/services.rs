@@ -126,7 +126,11 @@ impl Watcher {
             async move || super::aliases::Describer::new(&engine, &client, None).run().await;
         let descriptions =
             tasks::retry_event_stream("read the names of the swarm's containers", describe);
-        tokio::join!(self.sync_services(&service_changed), tasks, events, descriptions);
+        let engine = self.engine.clone();
+        let client = self.client.clone();
+        let check_rules = async move || super::unenforced_rules::follow(&engine, &client).await;
+        let rules = tasks::retry_event_stream("check the rules of containers", check_rules);
+        tokio::join!(self.sync_services(&service_changed), tasks, events, descriptions, rules);
     }
 
     async fn sync_services(mut self, service_changed: &Notify) {

@@ -8,7 +8,9 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
+use super::mistakes::{Mistake, RuleList, unintended_dns_filter};
 use crate::Switch;
+use crate::compile::policy::zones::Zones;
 use crate::plane::netns_path;
 
 /// A reason why a container's rules do not hold for all of its traffic.
@@ -17,7 +19,7 @@ use crate::plane::netns_path;
 )]
 #[non_exhaustive]
 pub struct Gap {
-    /// The container's name, or else the endpoint's.
+    /// The container's name, or else the endpoint's. For a network's rules, `network NAME`.
     pub container: String,
     /// What is not confined.
     pub problem: String,
@@ -26,10 +28,25 @@ pub struct Gap {
 }
 
 impl Switch {
+    /// The rules that a container engine shows, and that have not reached heddle.
+    pub fn unenforced_rules(&self) -> &[Gap] {
+        &self.access.unenforced_rules
+    }
+
+    /// Replaces the [unenforced rules](Self::unenforced_rules), and logs the new ones.
+    pub fn set_unenforced_rules(&mut self, gaps: Vec<Gap>) {
+        let known = BTreeSet::from_iter(&self.access.unenforced_rules);
+        for Gap { container, problem, fix } in gaps.iter().filter(|gap| !known.contains(gap)) {
+            tracing::warn!(container, "{problem}; {fix}");
+        }
+        self.access.unenforced_rules = gaps;
+    }
+
     /// The gaps of all containers with rules. It lists the devices in each one's namespace.
     pub fn confinement_gaps(&self) -> Vec<Gap> {
         let model = self.inventory.model();
-        let mut gaps = BTreeSet::new();
+        let mut gaps = self.rule_mistakes();
+        gaps.extend(self.unenforced_rules().iter().cloned());
         let mut visited = HashSet::new();
         for endpoint in model.members() {
             let policy = model.effective_policy(endpoint);
@@ -91,6 +108,37 @@ impl Switch {
             }
         }
         gaps.into_iter().collect()
+    }
+
+    /// The mistakes in the rules of all endpoints, and of their networks.
+    fn rule_mistakes(&self) -> BTreeSet<Gap> {
+        let model = self.inventory.model();
+        let zones = &Zones::new(model, &self.peers.paths.host_addresses);
+        let mut gaps = BTreeSet::new();
+        let mut add = |owner: &str, mistakes: Vec<Mistake>| {
+            for Mistake { problem, fix } in mistakes {
+                gaps.insert(Gap { container: owner.to_owned(), problem, fix });
+            }
+        };
+        let mut visited = HashSet::new();
+        for endpoint in model.members() {
+            let Some(network) = model.networks.get(&endpoint.spec.network) else { continue };
+            let mistakes_in =
+                |policy, endpoint| RuleList { model, zones, network, endpoint, policy }.mistakes();
+            let container = Member::local(model, endpoint).container_name();
+            if let Some(policy) = model.endpoint_policy(&endpoint.spec.name) {
+                add(container, mistakes_in(policy, Some(endpoint)));
+            }
+            if let Some(policy) = model.network_policy(&network.spec.name)
+                && visited.insert(network.id)
+            {
+                let owner = format!("network {}", network_name(model, endpoint));
+                add(&owner, mistakes_in(policy, None));
+            }
+            let dns_filter = unintended_dns_filter(&model.effective_policy(endpoint));
+            add(container, Vec::from_iter(dns_filter));
+        }
+        gaps
     }
 }
 

@@ -3,7 +3,9 @@
 //! [compiled](crate::compile).
 
 mod gaps;
+mod host_addresses;
 pub mod log;
+mod mistakes;
 mod swarm_devices;
 
 use std::collections::BTreeMap;
@@ -12,7 +14,6 @@ use std::sync::Arc;
 use dataplane::ids::PortId;
 use model::access::Member;
 use model::{Change, Endpoint, Model};
-use netdev::netlink::Netlink;
 use pipelines::tables::policy::Binding;
 
 use crate::compile::policy;
@@ -28,6 +29,8 @@ pub(crate) struct AccessControl {
     /// The filters of the running observations, each with their number.
     observations: BTreeMap<EndpointFilter, usize>,
     swarm_devices: SwarmDevices,
+    /// The rules that a container engine shows, and that have not reached heddle.
+    unenforced_rules: Vec<Gap>,
     has_cluster_dns: bool,
     has_started: bool,
     /// False if the host's addresses may have changed since they were read.
@@ -209,15 +212,8 @@ impl Switch {
         if self.access.are_addresses_current || self.peers.paths.bindings.is_empty() {
             return false;
         }
-        let Ok(addresses) = Netlink::open().and_then(|mut netlink| netlink.all_addresses()) else {
-            return false;
-        };
+        let Ok(addresses) = host_addresses::read() else { return false };
         self.access.are_addresses_current = true;
-        // Each veth on the host has a link-local address, which no endpoint reaches.
-        let addresses = addresses.into_iter().map(|(_, (address, _))| address);
-        let addresses = Vec::from_iter(
-            addresses.filter(|address| crate::underlay_choice::is_routable(*address)),
-        );
         std::mem::replace(&mut self.peers.paths.host_addresses, addresses)
             != self.peers.paths.host_addresses
     }

@@ -138,7 +138,7 @@ proptest! {
     }
 }
 
-pub(super) const WEB: &str =
+pub(crate) const WEB: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 pub(super) fn parse_desired(text: &str) -> Desired {

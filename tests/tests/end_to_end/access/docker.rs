@@ -23,6 +23,7 @@ fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
     check_tutorial(&testbed.hosts);
     host.run("docker network create -d heddle --subnet 10.63.0.0/24 net");
     check_mistakes(host);
+    check_unenforced_rules(host);
     check_resolvers(host);
     check_first_packets(host);
     super::proxy::check_suggestion(host);
@@ -79,6 +80,30 @@ fn check_mistakes(host: &Machine) {
         &host.error_of("docker network create -d heddle -o 'acl=allow tcp to @lan' bad"),
         "@private",
     );
+}
+
+/// The engine accepts these rules, and heddle gets none of them.
+fn check_unenforced_rules(host: &Machine) {
+    host.run("docker network create other && docker network create -o 'acl=deny any' ruled");
+    let containers = [
+        ("no-driver", "name=other,driver-opt=acl=deny any"),
+        ("by-network", "ruled"),
+        ("misnamed", "name=net,driver-opt=rules=deny any"),
+        ("no-rules", "other"),
+    ];
+    for (name, network) in containers {
+        host.run(&format!("docker run -d --name {name} --network '{network}' web"));
+    }
+    let reported = || {
+        let status = host.try_run("heddle status | sed -n '/^Needs attention/,$p'").stdout;
+        let status = String::from_utf8(status).unwrap();
+        containers.map(|(name, _)| status.contains(name))
+    };
+    wait_for_eq("`status` names them", &[true, true, true, false], reported);
+    host.run("grep 'nothing enforces its rules in network other.*no-driver' /var/log/heddle");
+    host.run("docker rm --force no-driver by-network misnamed no-rules");
+    wait_for_eq("`status` forgets them", &[false; 4], reported);
+    host.run("docker network rm other ruled");
 }
 
 /// Asks for forbidden names in every way that a container has. The caller checks that none has left

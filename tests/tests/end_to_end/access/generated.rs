@@ -287,10 +287,16 @@ impl World {
                 _ => (Some(self.subject()), None),
             };
             let allows = (self.random.below(4) == 0) == allows_the_rest;
-            rules.push(Rule { allows, protocol, from, to, port });
+            let direction = match (rules.len() % 3, &from) {
+                (1, Some(_)) if is_for_network => Some("in"),
+                (1 | 2, _) if is_for_network => Some("out"),
+                _ => None,
+            };
+            rules.push(Rule { allows, direction, protocol, from, to, port });
         }
         if allows_the_rest && !rules.is_empty() {
-            rules.push(Rule { allows: true, protocol: "any", from: None, to: None, port: None });
+            let (direction, from, to, port) = (None, None, None, None);
+            rules.push(Rule { allows: true, direction, protocol: "any", from, to, port });
         }
         rules
     }

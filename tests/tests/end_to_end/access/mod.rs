@@ -12,3 +12,4 @@ mod reference;
 mod reuse;
 pub(crate) mod service_flows;
 mod swarm;
+mod zones;

@@ -22,6 +22,8 @@ pub(super) struct Workload {
 #[derive(Clone)]
 pub(super) struct Rule {
     pub(super) allows: bool,
+    /// `in` or `out`.
+    pub(super) direction: Option<&'static str>,
     pub(super) protocol: &'static str,
     pub(super) from: Option<String>,
     pub(super) to: Option<String>,
@@ -78,6 +80,7 @@ impl Workload {
             subject.as_ref().is_none_or(|subject| self.selects(subject, end, rule.allows))
         };
         ["any", attempt.protocol].contains(&rule.protocol)
+            && rule.direction.is_none_or(|direction| (direction == "out") == attempt.is_outgoing)
             && rule.port.is_none_or(|port| port == attempt.port)
             && is_selected(&rule.from, attempt.from)
             && is_selected(&rule.to, attempt.to)
@@ -131,7 +134,8 @@ fn covers(domain: &str, name: &str) -> bool {
 
 impl fmt::Debug for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", if self.allows { "allow" } else { "deny" }, self.protocol)?;
+        let verdict = if self.allows { "allow" } else { "deny" };
+        write!(f, "{verdict} {} {}", self.direction.unwrap_or_default(), self.protocol)?;
         let port = self.port.map(|port| port.to_string());
         for (key, value) in [("from", &self.from), ("to", &self.to), ("port", &port)] {
             if let Some(value) = value {

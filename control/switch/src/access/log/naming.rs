@@ -162,7 +162,15 @@ impl<'m> Namer<'m> {
             }
             None => (PartyKind::Address, address.to_string()),
         };
-        self.external(kind, name, address)
+        let mut party = self.external(kind, name, address);
+        // No zone allows connections to a public on-link prefix, so a rule has to name it.
+        let mut on_link = self.paths.host_addresses.on_link.iter();
+        if let Some(prefix) = on_link.find(|prefix| prefix.contains(&address))
+            && self.zone_of(address) == Zone::Internet
+        {
+            party.zone = Some(format!("@{prefix}"));
+        }
+        party
     }
 
     fn external(&self, kind: PartyKind, name: String, address: IpAddr) -> Party {
@@ -171,8 +179,8 @@ impl<'m> Namer<'m> {
 
     fn zone_of(&self, address: IpAddr) -> Zone {
         let zones = self.zones.get_or_init(|| {
-            Zone::ALL
-                .map(|zone| (zone, zones::addresses(zone, self.model, &self.paths.host_addresses)))
+            let zones = zones::Zones::new(self.model, &self.paths.host_addresses);
+            Zone::ALL.map(|zone| (zone, zones.addresses(zone)))
         });
         zones
             .iter()

@@ -73,7 +73,8 @@ pub struct Party {
     /// Its service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// For an end outside the network: `@host`, `@private` or `@internet`.
+    /// For an end outside the network: `@host`, `@private` or `@internet`; `@PREFIX` for a
+    /// destination in a public on-link prefix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use config::policy::{AccessRule, Policy, Subject, Zone};
+use config::policy::{self, AccessRule, Policy, Subject, Zone};
 use config::service::BackendTarget;
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
 use model::{Model, Network};
 use pipelines::tables::policy::{Condition, Direction, Ranges, Rule, Rules};
 
-use super::sets::AddressSets;
+use super::sets::{AddressSets, Side};
 use super::zones::ranges_of;
 
 /// The classifier of a policy. It is `old` if that is the same, and otherwise continues its hit
@@ -28,12 +28,10 @@ pub(super) fn classify(
             rule.to.as_ref().is_some_and(|subject| policy.selection(subject).is_some());
         Rule {
             allows: rule.allows,
-            // The side that an endpoint's rule omits is the endpoint itself.
-            direction: match (&rule.from, &rule.to) {
-                (None, Some(_)) if is_endpoint => Some(Direction::Sent),
-                (Some(_), None) if is_endpoint => Some(Direction::Received),
-                _ => None,
-            },
+            direction: rule.effective_direction(is_endpoint).map(|direction| match direction {
+                policy::Direction::In => Direction::Received,
+                _ => Direction::Sent,
+            }),
             protocol: rule.protocol,
             from: addresses(&rule.from),
             to: addresses(&rule.to),
@@ -59,21 +57,22 @@ pub(super) fn conditions<'m>(
     project: Option<&'m str>,
 ) -> Vec<Vec<Condition>> {
     let conditions_of = |rule: &AccessRule| {
-        let mut set_of = |subject: &Subject| match subject {
-            Subject::Zone(zone) => Some(sets.zone(*zone)),
+        let mut set_of = |subject: &Subject, side| match subject {
+            Subject::Zone(zone) => Some(sets.zone(*zone, side)),
             _ => Some(sets.containers(network, policy.selection(subject)?, project, rule.allows)),
         };
         let ports = rule.ports.clone().unwrap_or(0..=u16::MAX);
-        let mut conditions =
-            Vec::from_iter(rule.from.as_ref().and_then(&mut set_of).map(Condition::Source));
+        let source = rule.from.as_ref().and_then(|subject| set_of(subject, Side::Source));
+        let mut conditions = Vec::from_iter(source.map(Condition::Source));
         let mut destination = rule.to.as_ref();
         if let Some(Subject::Domain(domain, addresses)) = destination {
             conditions.push(Condition::Domain(domain.id()));
             destination =
                 addresses.as_deref().or(rule.allows.then_some(&Subject::Zone(Zone::Internet)));
         }
-        conditions
-            .extend(destination.and_then(set_of).map(|set| Condition::Destination(set, ports)));
+        let side = Side::Destination { allows: rule.allows };
+        let destination = destination.and_then(|subject| set_of(subject, side));
+        conditions.extend(destination.map(|set| Condition::Destination(set, ports)));
         conditions
     };
     policy.rules.iter().flatten().map(conditions_of).collect()

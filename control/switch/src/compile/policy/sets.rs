@@ -11,13 +11,20 @@ use model::{Model, Network, Service};
 use pipelines::packet::proxy_option::UNVERIFIED_LINK_LOCAL;
 use pipelines::tables::policy::{AddressSet, PublishedPorts, Ranges, SharedSet};
 
-use super::zones::{self, own_addresses, ranges_of};
+use super::zones::{Zones, own_addresses, ranges_of};
 use crate::adjacency::PeerPaths;
+
+/// Where a rule has a subject.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Side {
+    Source,
+    Destination { allows: bool },
+}
 
 pub(super) struct AddressSets<'m> {
     model: &'m Model,
     paths: &'m PeerPaths,
-    zones: HashMap<Zone, SharedSet>,
+    zones: HashMap<(Zone, Side), SharedSet>,
     /// By network, subject, the project of the rule's endpoint, and whether the rule allows.
     containers: HashMap<(SegmentId, Selection, Option<&'m str>, bool), SharedSet>,
     members: HashMap<SegmentId, Vec<Member<'m>>>,
@@ -36,13 +43,17 @@ impl<'m> AddressSets<'m> {
         }
     }
 
-    pub(super) fn zone(&mut self, zone: Zone) -> SharedSet {
+    pub(super) fn zone(&mut self, zone: Zone, side: Side) -> SharedSet {
         let build = || {
             let mut set = AddressSet::default();
-            set.members = zones::addresses(zone, self.model, &self.paths.host_addresses);
+            let zones = Zones::new(self.model, &self.paths.host_addresses);
+            set.members = match side {
+                Side::Source => zones.addresses(zone),
+                Side::Destination { allows } => zones.destinations(zone, allows),
+            };
             set.share(true)
         };
-        self.zones.entry(zone).or_insert_with(build).clone()
+        self.zones.entry((zone, side)).or_insert_with(build).clone()
     }
 
     pub(super) fn containers(

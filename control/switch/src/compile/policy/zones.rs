@@ -27,25 +27,65 @@ const NOT_PUBLIC: [&str; 11] = [
     "2002::/16",
 ];
 
-/// The addresses of a zone, on a host whose devices have `host_addresses`.
-pub(crate) fn addresses(zone: Zone, model: &Model, host_addresses: &[IpAddr]) -> Ranges {
-    let host = || Ranges::of_addresses(own_addresses(model, host_addresses));
-    let parse =
-        |prefixes: &[&str]| ranges_of(prefixes.iter().filter_map(|prefix| prefix.parse().ok()));
-    let subnets = model.networks.values().flat_map(|network| &network.spec.subnets);
-    let public = parse(&PUBLIC)
-        .without(&parse(&NOT_PUBLIC))
-        .without(&ranges_of(subnets.map(|subnet| subnet.prefix)));
-    match zone {
-        Zone::Host => host(),
-        Zone::Internet => public.without(&host()),
-        _ => parse(&["0.0.0.0/0", "::/0"]).without(&public),
+/// The addresses of the host's devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct HostAddresses {
+    pub(crate) own: Vec<IpAddr>,
+    /// The IPv6 prefixes of the LANs. Unlike their IPv4 subnets, these are usually public.
+    pub(crate) on_link: Vec<IpNet>,
+}
+
+/// The zones of one host.
+pub(crate) struct Zones {
+    host: Ranges,
+    public: Ranges,
+    on_link: Ranges,
+}
+
+impl Zones {
+    pub(crate) fn new(model: &Model, host_addresses: &HostAddresses) -> Self {
+        let subnets = model.networks.values().flat_map(|network| &network.spec.subnets);
+        Self {
+            host: Ranges::of_addresses(own_addresses(model, host_addresses)),
+            public: parse(&PUBLIC)
+                .without(&parse(&NOT_PUBLIC))
+                .without(&ranges_of(subnets.map(|subnet| subnet.prefix))),
+            on_link: ranges_of(host_addresses.on_link.iter().copied()),
+        }
+    }
+
+    pub(crate) fn everything() -> Ranges {
+        parse(&["0.0.0.0/0", "::/0"])
+    }
+
+    pub(crate) fn addresses(&self, zone: Zone) -> Ranges {
+        match zone {
+            Zone::Host => self.host.clone(),
+            Zone::Internet => self.public.without(&self.host),
+            _ => Self::everything().without(&self.public),
+        }
+    }
+
+    /// What a zone matches after `to`. A public on-link prefix is allowed by neither `@internet`
+    /// nor `@private`, and denied by both.
+    pub(crate) fn destinations(&self, zone: Zone, allows: bool) -> Ranges {
+        match (zone, allows) {
+            (Zone::Internet, true) => self.addresses(zone).without(&self.on_link),
+            (Zone::Private, false) => {
+                Self::everything().without(&self.public.without(&self.on_link))
+            }
+            _ => self.addresses(zone),
+        }
     }
 }
 
-/// `host_addresses`, and those of all gateways.
-pub(super) fn own_addresses(model: &Model, host_addresses: &[IpAddr]) -> Vec<IpAddr> {
-    let mut addresses = host_addresses.to_vec();
+fn parse(prefixes: &[&str]) -> Ranges {
+    ranges_of(prefixes.iter().filter_map(|prefix| prefix.parse().ok()))
+}
+
+/// The host's own addresses, and those of all gateways.
+pub(super) fn own_addresses(model: &Model, host_addresses: &HostAddresses) -> Vec<IpAddr> {
+    let mut addresses = host_addresses.own.clone();
     for network in model.networks.values() {
         addresses.extend(network.spec.subnets.iter().filter_map(|subnet| subnet.gateway));
         addresses.push(ipv6::link_local(network.gateway_mac).into());
@@ -53,7 +93,7 @@ pub(super) fn own_addresses(model: &Model, host_addresses: &[IpAddr]) -> Vec<IpA
     addresses
 }
 
-pub(super) fn ranges_of(prefixes: impl IntoIterator<Item = IpNet>) -> Ranges {
+pub(crate) fn ranges_of(prefixes: impl IntoIterator<Item = IpNet>) -> Ranges {
     Ranges::new(prefixes.into_iter().map(|prefix| (prefix.network(), prefix.prefix_len())))
 }
 
@@ -63,8 +103,9 @@ mod tests {
 
     #[test]
     fn an_address_is_in_the_zones_that_its_registry_entry_implies() {
-        let host = ["8.8.4.4".parse().unwrap(), "192.168.0.1".parse().unwrap()];
-        let zones = Zone::ALL.map(|zone| addresses(zone, &Model::default(), &host));
+        let own = vec!["8.8.4.4".parse().unwrap(), "192.168.0.1".parse().unwrap()];
+        let zones = Zones::new(&Model::default(), &HostAddresses { own, on_link: Vec::new() });
+        let zones = Zone::ALL.map(|zone| zones.addresses(zone));
         for (texts, expected) in [
             ("8.8.4.4", [true, false, false]),
             ("192.168.0.1", [true, true, false]),
@@ -81,6 +122,23 @@ mod tests {
                     "{address}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn an_on_link_prefix_is_allowed_by_no_zone_and_denied_by_both() {
+        let on_link = vec!["2001:db8:50::/64".parse().unwrap()];
+        let zones = Zones::new(&Model::default(), &HostAddresses { own: Vec::new(), on_link });
+        let matches = |address: &str, allows| {
+            let address = address.parse::<IpAddr>().unwrap().into();
+            [Zone::Private, Zone::Internet]
+                .map(|zone| zones.destinations(zone, allows).contains(address))
+        };
+        assert_eq!(matches("2001:db8:50::fe", true), [false, false]);
+        assert_eq!(matches("2001:db8:50::fe", false), [true, true]);
+        for allows in [true, false] {
+            assert_eq!(matches("2001:db8:51::fe", allows), [false, true]);
+            assert_eq!(matches("fd00::1", allows), [true, false]);
         }
     }
 }

@@ -1,0 +1,126 @@
+//! Reports the access rules that the engine shows for a running container, and that never reach
+//! heddle. Docker's own drivers ignore unknown options, so nothing else would notice them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::AsyncClient;
+use config::policy::AccessRule;
+use hyper::Method;
+use serde::Serialize;
+use serde_json::json;
+
+use super::driver::object_name;
+use super::engine::{Engine, EngineError};
+use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Network};
+use super::services::SyncError;
+use super::tasks::ID_LEN as SWARM_ID_LEN;
+
+/// More findings would exceed the API's limit for a request.
+const MAX_REPORTED: usize = 200;
+const MAX_OPTION_CHARS: usize = 40;
+
+/// An entry of `PUT /v1/unenforced-rules`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Finding {
+    container: String,
+    problem: String,
+    fix: &'static str,
+}
+
+/// Checks all containers, and then each one whose networks change, until the engine ends the
+/// stream.
+pub(super) async fn follow(engine: &Engine, client: &AsyncClient) -> Result<(), SyncError> {
+    let actions = ["connect", "disconnect", "rename", "die"];
+    let filters = json!({ "type": ["container", "network"], "event": actions });
+    let mut events = engine.events(&filters).await?;
+    let containers = engine.containers(&json!({})).await?;
+    let mut ids = BTreeSet::from_iter(containers.into_iter().map(|container| container.id));
+    let mut findings = BTreeMap::new();
+    let mut reported = None;
+    loop {
+        for id in ids {
+            match check(engine, client, &id).await? {
+                found if found.is_empty() => findings.remove(&id),
+                found => findings.insert(id, found),
+            };
+        }
+        let current = Vec::from_iter(findings.values().flatten().take(MAX_REPORTED).cloned());
+        if reported.as_ref() != Some(&current) {
+            let body = json!({ "gaps": current });
+            client.call(Method::PUT, "/v1/unenforced-rules", Some(&body)).await?;
+            reported = Some(current);
+        }
+        let Some(batch) = events.next_batch().await? else { return Ok(()) };
+        let container_to_check = |Event { action, mut actor }| {
+            let id = actor.attributes.remove("container").unwrap_or(actor.id);
+            (action == "connect" || findings.contains_key(&id)).then_some(id)
+        };
+        ids = batch.into_iter().filter_map(container_to_check).collect();
+    }
+}
+
+async fn check(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Finding>, SyncError> {
+    let findings = find(engine, client, id).await?;
+    // A container that stops loses its endpoint in heddle first, and then its inspection waits.
+    if findings.is_empty() { Ok(findings) } else { find(engine, client, id).await }
+}
+
+async fn find(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Finding>, SyncError> {
+    let container: ContainerDetails = match engine.get_json(&format!("/containers/{id}/json")).await
+    {
+        // The container was removed after its event.
+        Err(EngineError::Rejected(_)) => return Ok(Vec::new()),
+        container => container?,
+    };
+    let mut findings = Vec::new();
+    let mut add = |problem, fix| {
+        let container = container.name.trim_start_matches('/').to_owned();
+        findings.push(Finding { container, problem, fix });
+    };
+    let networks = container.network_settings.networks.iter();
+    for (network, endpoint) in networks.filter(|(_, endpoint)| !endpoint.id.is_empty()) {
+        for option in misnamed_options(endpoint) {
+            let option = String::from_iter(option.chars().take(MAX_OPTION_CHARS));
+            let option = option.escape_debug();
+            let problem =
+                format!("its rules in network {network} are in the unknown option `{option}`");
+            add(problem, "name the option `acl`");
+        }
+        if client.endpoint(&object_name(&endpoint.id)).await?.is_none()
+            && has_rules(engine, endpoint).await?
+        {
+            let problem =
+                format!("nothing enforces its rules in network {network}, which is not heddle's");
+            add(problem, driver_advice(endpoint));
+        }
+    }
+    Ok(findings)
+}
+
+/// The options other than `acl` whose values are rules.
+fn misnamed_options(endpoint: &ContainerEndpoint) -> impl Iterator<Item = &String> {
+    let options = endpoint.driver_opts.iter().flatten();
+    let is_misnamed = |key: &str, value: &str| {
+        // A single `allow` or `deny` may be any program's value.
+        key != "acl" && value.trim().contains(' ') && AccessRule::parse_list(value).is_ok()
+    };
+    options.filter(move |(key, value)| is_misnamed(key, value)).map(|(key, _)| key)
+}
+
+/// Whether an endpoint or its network has the option `acl`.
+async fn has_rules(engine: &Engine, endpoint: &ContainerEndpoint) -> Result<bool, EngineError> {
+    if endpoint.driver_opts.iter().any(|options| options.contains_key("acl")) {
+        return Ok(true);
+    }
+    let filters = json!({ "id": [endpoint.network] });
+    let networks: Vec<Network> = engine.list("/networks", &filters).await?;
+    Ok(networks.iter().flat_map(|network| &network.options).any(|options| options.acl.is_some()))
+}
+
+fn driver_advice(endpoint: &ContainerEndpoint) -> &'static str {
+    if endpoint.network.len() == SWARM_ID_LEN {
+        "move the service to a new network with the driver heddle:swarm; a deployment keeps an existing network's driver"
+    } else {
+        "create that network again with `driver: heddle`"
+    }
+}

@@ -1,0 +1,245 @@
+//! Finds the access rules that are valid, and do not do what they seem to say.
+
+use config::policy::{AccessRule, Direction, Policy, Subject, Zone};
+use model::access::EffectivePolicy;
+use model::check::unknown_subjects;
+use model::{Endpoint, Model, Network};
+use pipelines::tables::policy::Ranges;
+
+use crate::compile::policy::zones::{Zones, ranges_of};
+
+/// Only so many rules of a list are compared with each other, which takes quadratic time.
+const MAX_COMPARED_RULES: usize = 200;
+/// The names that people write for a class of addresses, and what they mean.
+const CLASSES: [(&str, &str); 5] = [
+    ("all", "any"),
+    ("host", "@host"),
+    ("internet", "@internet"),
+    ("lan", "@private"),
+    ("private", "@private"),
+];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mistake {
+    pub(super) problem: String,
+    pub(super) fix: String,
+}
+
+/// The rules of one endpoint, or of a network.
+pub(super) struct RuleList<'a> {
+    pub(super) model: &'a Model,
+    pub(super) zones: &'a Zones,
+    pub(super) network: &'a Network,
+    pub(super) endpoint: Option<&'a Endpoint>,
+    pub(super) policy: &'a Policy,
+}
+
+impl RuleList<'_> {
+    pub(super) fn mistakes(&self) -> Vec<Mistake> {
+        let rules = self.policy.rules.as_deref().unwrap_or_default();
+        let mut mistakes = Vec::new();
+        for (index, rule) in rules.iter().enumerate() {
+            mistakes.extend(self.misspelt_class(rule));
+            mistakes.extend(self.missing_direction(rule));
+            if index < MAX_COMPARED_RULES {
+                mistakes.extend(self.shadowed(rule, &rules[..index]));
+            }
+        }
+        mistakes
+    }
+
+    fn misspelt_class(&self, rule: &AccessRule) -> Option<Mistake> {
+        let (name, meant) = rule.subjects().find_map(|subject| {
+            let Subject::Name(name) = subject else { return None };
+            let (_, meant) = CLASSES.iter().find(|(word, _)| word.eq_ignore_ascii_case(name))?;
+            Some((name, meant))
+        })?;
+        let unknown =
+            unknown_subjects(self.model, self.network.id, self.endpoint, self.policy, rule);
+        unknown.contains(name).then(|| Mistake {
+            problem: format!("`{rule}` matches nothing, because nothing is named `{name}`"),
+            fix: format!("write `{meant}`"),
+        })
+    }
+
+    /// A network's rule whose only subject includes every endpoint also matches the other way.
+    fn missing_direction(&self, rule: &AccessRule) -> Option<Mistake> {
+        if self.endpoint.is_some() || !rule.allows || rule.direction.is_some() {
+            return None;
+        }
+        let (subject, meant, other_way) = match (&rule.from, &rule.to) {
+            (Some(subject), None) => (subject, Direction::In, "outgoing"),
+            (None, Some(subject)) => (subject, Direction::Out, "incoming"),
+            _ => return None,
+        };
+        let addresses = self.addresses(subject)?;
+        let mut subnets = self.network.spec.subnets.iter();
+        if !subnets.any(|subnet| includes(&addresses, &ranges_of([subnet.prefix]))) {
+            return None;
+        }
+        let mut directed = rule.clone();
+        directed.direction = Some(meant);
+        Some(Mistake {
+            problem: format!("`{rule}` also allows {other_way} connections, with any other end"),
+            fix: format!("write `{directed}`"),
+        })
+    }
+
+    fn shadowed(&self, rule: &AccessRule, earlier: &[AccessRule]) -> Option<Mistake> {
+        let mut allows = earlier.iter().filter(|other| other.allows && !rule.allows);
+        let wider = allows.find(|other| self.covers(other, rule))?;
+        Some(Mistake {
+            problem: format!("`{rule}` denies nothing, because `{wider}` comes first"),
+            fix: "move it before that rule".to_owned(),
+        })
+    }
+
+    /// Whether `wide` matches every flow that `narrow` matches.
+    fn covers(&self, wide: &AccessRule, narrow: &AccessRule) -> bool {
+        let has_ports = match (&wide.ports, &narrow.ports) {
+            (Some(wide), Some(narrow)) => {
+                wide.contains(narrow.start()) && wide.contains(narrow.end())
+            }
+            (wide, _) => wide.is_none(),
+        };
+        let direction = |rule: &AccessRule| rule.effective_direction(self.endpoint.is_some());
+        has_ports
+            && (wide.protocol.is_none() || wide.protocol == narrow.protocol)
+            && (direction(wide).is_none() || direction(wide) == direction(narrow))
+            && self.covers_subject(wide.from.as_ref(), narrow.from.as_ref())
+            && self.covers_subject(wide.to.as_ref(), narrow.to.as_ref())
+    }
+
+    fn covers_subject(&self, wide: Option<&Subject>, narrow: Option<&Subject>) -> bool {
+        match (wide.unwrap_or(&Subject::Any), narrow.unwrap_or(&Subject::Any)) {
+            (Subject::Domain(wide, _), Subject::Domain(narrow, None)) => {
+                wide.matches(&narrow.to_string())
+            }
+            // The DNS filter applies a denied domain whatever rules for addresses come first.
+            (_, Subject::Domain(..)) => false,
+            (wide, narrow) if *wide == Subject::Any || wide == narrow => true,
+            (wide, narrow) => {
+                let addresses = self.addresses(wide).zip(self.addresses(narrow));
+                addresses.is_some_and(|(wide, narrow)| includes(&wide, &narrow))
+            }
+        }
+    }
+
+    /// The addresses of a subject that names no object.
+    fn addresses(&self, subject: &Subject) -> Option<Ranges> {
+        match subject {
+            Subject::Any => Some(Zones::everything()),
+            Subject::Prefix(prefix) => Some(ranges_of([*prefix])),
+            Subject::Zone(zone) => Some(self.zones.destinations(*zone, true)),
+            _ => None,
+        }
+    }
+}
+
+/// A rule for one domain turns the DNS filter on, which takes all other names from a wider rule.
+pub(super) fn unintended_dns_filter(policy: &EffectivePolicy) -> Option<Mistake> {
+    let mut parts = policy.endpoint.iter().chain(&policy.network);
+    if !policy.filters_dns() || parts.any(|part| part.filters_dns.is_some()) {
+        return None;
+    }
+    let allows_internet =
+        |rule: &&AccessRule| rule.allows && rule.to == Some(Subject::Zone(Zone::Internet));
+    let rule = policy.rules().find(allows_internet)?;
+    Some(Mistake {
+        problem: format!("only the domains in its rules resolve, despite `{rule}`"),
+        fix: "set `dns_filter` to false, or to true if that is intended".to_owned(),
+    })
+}
+
+fn includes(wide: &Ranges, narrow: &Ranges) -> bool {
+    narrow.without(wide) == Ranges::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compile::policy::zones::HostAddresses;
+    use crate::compile::tests::WEB;
+
+    /// The mistakes of the network `web` and of its port `a`, beside a port named `host`.
+    fn mistakes(network_keys: &str, port_keys: &str) -> Vec<String> {
+        let port = |name| format!("[[port]]\nnetwork = 'web'\nname = '{name}'\nkind = 'memory'\n");
+        let text = format!("{WEB}{network_keys}\n{}{port_keys}\n{}", port("a"), port("host"));
+        let file = config::ConfigFile::parse(&text, "test").unwrap();
+        let model = &model::check::check_file(&file, "test".as_ref()).unwrap().model;
+        let zones = &Zones::new(model, &HostAddresses::default());
+        let network = &model.networks["web"];
+        let endpoint = &*model.endpoints["a"];
+        let policy = model.effective_policy(endpoint);
+        let mut mistakes = Vec::from_iter(unintended_dns_filter(&policy));
+        for (endpoint, policy) in [(None, &policy.network), (Some(endpoint), &policy.endpoint)] {
+            if let Some(policy) = policy {
+                mistakes.extend(RuleList { model, zones, network, endpoint, policy }.mistakes());
+            }
+        }
+        mistakes.iter().map(|Mistake { problem, fix }| format!("{problem}; {fix}")).collect()
+    }
+
+    fn of_port(acl: &str) -> Vec<String> {
+        mistakes("", &format!("acl = '{acl}'"))
+    }
+
+    #[test]
+    fn a_zone_without_its_sign_is_reported_unless_an_object_has_that_name() {
+        assert_eq!(
+            of_port("deny any to private; deny any to host; deny any to later; allow any"),
+            [
+                "`deny any to private` matches nothing, because nothing is named `private`; write `@private`"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_deny_is_reported_only_behind_an_allow_that_covers_it() {
+        for (acl, is_shadowed) in [
+            ("allow any; deny tcp to any port 25", true),
+            ("allow any to @internet; deny tcp to 8.8.8.8", true),
+            ("allow tcp to 10.0.0.0/8 port 1-99; deny tcp to 10.1.0.0/16 port 22", true),
+            ("allow any to domain:*.a.org; deny any to domain:b.a.org", true),
+            ("allow out any; deny any to host", true),
+            ("deny tcp to any port 25; allow any", false),
+            ("allow any to any; deny any", false),
+            ("allow any from any; deny any to host", false),
+            ("allow tcp to any; deny any to 8.8.8.8", false),
+            ("allow tcp to any port 80; deny tcp to any port 80-81", false),
+            ("allow any to @internet; deny any to 10.0.0.1", false),
+            ("allow any; deny any to domain:a.org", false),
+        ] {
+            assert_eq!(of_port(acl).len(), usize::from(is_shadowed), "{acl}");
+        }
+    }
+
+    #[test]
+    fn a_networks_rule_that_opens_both_directions_gets_the_rule_to_write() {
+        for (acl, fix) in [
+            ("allow tcp from any port 80", Some("`allow in tcp from any port 80`")),
+            ("allow any to @private", Some("`allow out any to @private`")),
+            ("allow any to 10.0.0.0/8", Some("`allow out any to 10.0.0.0/8`")),
+            ("allow in tcp from any port 80", None),
+            ("allow any to @internet", None),
+            ("allow any from host", None),
+            ("allow any from 10.0.9.0/24 to 10.0.9.0/24", None),
+            ("allow icmp", None),
+        ] {
+            let mistakes = mistakes(&format!("acl = '{acl}'"), "");
+            let fixes =
+                Vec::from_iter(mistakes.iter().filter_map(|line| line.split("write ").nth(1)));
+            assert_eq!(fixes, Vec::from_iter(fix), "{acl}");
+        }
+        assert_eq!(of_port("allow tcp from any port 80"), [""; 0]);
+    }
+
+    #[test]
+    fn an_implicit_dns_filter_beside_the_internet_is_reported() {
+        let acl = "acl = 'allow any to @internet; allow tcp to domain:mirror.test@private'";
+        assert_eq!(mistakes("", acl).len(), 1);
+        for setting in [true, false] {
+            assert_eq!(mistakes("", &format!("{acl}\ndns_filter = {setting}")), [""; 0]);
+        }
+    }
+}
