@@ -111,7 +111,7 @@ pub(super) enum Command {
     /// column AT says which end has logged a connection. The bytes of one that is still open end in
     /// a plus sign.
     Observe(super::observe::Observe),
-    /// Make access rules or a map from the logged connections.
+    /// Make access rules or a map from the logged connections, or check a file's rules.
     #[command(subcommand)]
     Policy(super::observe::Policy),
     /// Show what would happen to a packet, and what would let it pass.

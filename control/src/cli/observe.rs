@@ -11,7 +11,7 @@ use diagnostics::connections::{self, LogLine};
 use switch::access::log::{EndpointFilter, EndpointSummary, Summary};
 
 use super::output::print_json;
-use super::{Failure, print};
+use super::{Failure, policy_check, print};
 
 #[derive(Debug, Args)]
 pub(super) struct Observe {
@@ -56,6 +56,10 @@ pub(super) enum Policy {
         #[arg(long)]
         audit: bool,
     },
+    /// Compare the rules of a Compose or stack file with those in force on this host.
+    ///
+    /// It also names rules that match nothing or too much, and exits with 1 if it finds anything.
+    Check(policy_check::Check),
     /// Print an HTML page of the services and domains, and of the connections between them.
     Map(Input),
     /// Print the totals of the connections as JSON, to combine those of several hosts.
@@ -111,6 +115,7 @@ pub(super) fn run_policy(client: &Client, command: &Policy) -> Result<(), Failur
             connections::compose_override(&input.read(client)?, *audit)
                 .map_err(Failure::from_error)?,
         ),
+        Policy::Check(options) => policy_check::run(client, options),
         Policy::Map(input) => {
             let endpoints = input.read(client)?;
             if endpoints.is_empty() {

@@ -60,7 +60,20 @@ fn check_tutorial(hosts: &[Machine; 1]) {
     for line in shown.lines() {
         assert_contains(&denied, &line[8..]);
     }
+    check_lost_rules(host);
     host.run("pkill -f '^heddle observe'; cd /tmp/shop && docker compose down");
+}
+
+/// Reconnects a container without its options, as Compose does after a change of the network.
+fn check_lost_rules(host: &Machine) {
+    host.run("docker network disconnect shop_default shop-db-1");
+    host.run("docker network connect shop_default shop-db-1");
+    let expected = "shop-db-1: in network shop_default, rule 1 is `allow tcp from api port 5432`";
+    wait_until("`policy check` fails and names the rule", || {
+        let output = host.try_run("cd /tmp/shop && heddle policy check");
+        output.status.code() == Some(1)
+            && String::from_utf8_lossy(&output.stdout).contains(expected)
+    });
 }
 
 fn check_mistakes(host: &Machine) {

@@ -4,6 +4,7 @@ use tests::prelude::*;
 
 use super::docker::netns_of;
 use super::internet::Internet;
+use crate::docker_hosts::INSTALL_COMPOSE;
 use crate::swarm_networks::start_swarm;
 
 const STACK: &str = r#"
@@ -69,6 +70,8 @@ fn the_rules_of_a_stack_hold_on_every_path() {
         assert!(devices.len() > 1, "{devices:?}");
         assert_eq!(devices.iter().filter(|device| device.up).count(), 1, "{devices:?}");
         host.run("! heddle show rules | grep unconfined");
+        fs::write(host.path_via_proc("/tmp/stack.yaml"), STACK).unwrap();
+        host.run(&format!("{INSTALL_COMPOSE} && heddle policy check -f /tmp/stack.yaml -p shop"));
     }
     assert_contains(&manager.run("heddle explain tcp api db:80"), "result: forwarded");
     worker.retry("heddle observe --recent --denied db | grep 'shop_cron.* 80/tcp'");

@@ -1,0 +1,102 @@
+//! Asks Docker's command line for a resolved Compose file, and for its running containers.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use serde::Deserialize;
+
+use crate::cli::Failure;
+
+pub(super) type Options = BTreeMap<String, String>;
+
+/// The output of `docker compose config`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Project {
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) services: BTreeMap<String, Service>,
+    #[serde(default)]
+    pub(super) networks: BTreeMap<String, Network>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Service {
+    /// By the keys of [`Project::networks`].
+    #[serde(default)]
+    pub(super) networks: BTreeMap<String, Option<ServiceNetwork>>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ServiceNetwork {
+    #[serde(default)]
+    pub(super) driver_opts: Options,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Network {
+    /// The engine's name for it.
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) external: bool,
+    #[serde(default)]
+    pub(super) driver_opts: Options,
+}
+
+/// A running container of a project.
+#[derive(Debug)]
+pub(super) struct Container {
+    pub(super) name: String,
+    /// Its key in [`Project::services`].
+    pub(super) service: String,
+}
+
+/// The labels with a container's project and its service: those of Compose, and of a stack.
+const LABELS: [[&str; 2]; 2] = [
+    ["com.docker.compose.project", "com.docker.compose.service"],
+    ["com.docker.stack.namespace", "com.docker.swarm.service.name"],
+];
+
+/// Merges and interpolates the files, with the services of all profiles.
+pub(super) fn resolve(files: &[PathBuf], project: Option<&str>) -> Result<Project, Failure> {
+    let mut command = Command::new("docker");
+    command.args(["compose", "--profile", "*"]);
+    for file in files {
+        command.arg("--file").arg(file);
+    }
+    command.args(project.map(|name| format!("--project-name={name}")));
+    let json = stdout_of(command.args(["config", "--format", "json"]), "docker compose config")?;
+    serde_json::from_str(&json).map_err(|error| {
+        Failure::failed(format!("unexpected output of `docker compose config`: {error}"))
+    })
+}
+
+pub(super) fn running_containers(project: &str) -> Result<Vec<Container>, Failure> {
+    let mut containers = BTreeMap::new();
+    for ([project_label, service_label], prefix) in
+        LABELS.into_iter().zip([String::new(), format!("{project}_")])
+    {
+        let mut command = Command::new("docker");
+        command.args(["ps", "--filter", &format!("label={project_label}={project}")]);
+        command.args(["--format", &format!("{{{{.Names}}}} {{{{.Label \"{service_label}\"}}}}")]);
+        for line in stdout_of(&mut command, "docker ps")?.lines() {
+            let Some((name, service)) = line.split_once(' ') else { continue };
+            // A stack's labels come last, since a task may have Compose's from its image.
+            if let Some(service) = service.strip_prefix(&prefix) {
+                containers.insert(name.to_owned(), service.to_owned());
+            }
+        }
+    }
+    Ok(containers.into_iter().map(|(name, service)| Container { name, service }).collect())
+}
+
+fn stdout_of(command: &mut Command, name: &str) -> Result<String, Failure> {
+    let output = command.stdin(Stdio::inherit()).output();
+    let output =
+        output.map_err(|error| Failure::failed(format!("cannot run `{name}`: {error}")))?;
+    if !output.status.success() {
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(Failure::failed(format!("`{name}` failed: {}", message.trim())));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
