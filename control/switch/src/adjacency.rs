@@ -2,6 +2,7 @@
 //! MTU and security associations. The switch updates it and the table compiler reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ pub struct PeerPaths {
     pub(crate) cluster_peers: BTreeSet<String>,
     pub(crate) links: LinkStates,
     /// The addresses of the host's devices, for access rules.
-    pub(crate) host_addresses: crate::compile::policy::zones::HostAddresses,
+    pub(crate) host_addresses: HostAddresses,
     /// The resolved addresses and the log writer of each endpoint that has rules or is observed, by
     /// name.
     pub(crate) bindings: BTreeMap<String, pipelines::tables::policy::Binding>,
@@ -53,6 +54,14 @@ pub struct PeerPaths {
     /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with
     /// those keys are installed.
     inherited_ivs: InitialIvs,
+}
+
+/// The addresses of the host's devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct HostAddresses {
+    pub(crate) own: Vec<IpAddr>,
+    /// The IPv6 prefixes of the LANs. Unlike their IPv4 subnets, these are usually public.
+    pub(crate) on_link: Vec<IpNet>,
 }
 
 /// The initial ESP IV of each static key, with the key, by peer and SPI.

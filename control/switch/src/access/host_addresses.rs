@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::{IpNet, Ipv6Net};
 use netdev::netlink::{Error, Netlink};
 
-use crate::compile::policy::zones::HostAddresses;
+use crate::adjacency::HostAddresses;
 use crate::underlay_choice::is_routable;
 
 /// The length of a LAN's prefix (RFC 4291, 2.5.1).

@@ -158,7 +158,7 @@ fn includes(wide: &Ranges, narrow: &Ranges) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compile::policy::zones::HostAddresses;
+    use crate::adjacency::HostAddresses;
     use crate::compile::tests::WEB;
 
     /// The mistakes of the network `web` and of its port `a`, beside a port named `host`.

@@ -8,6 +8,8 @@ use ipnet::IpNet;
 use model::Model;
 use pipelines::tables::policy::Ranges;
 
+use crate::adjacency::HostAddresses;
+
 /// The unicast addresses of the internet, with NAT64's prefix, which has only public ones (RFC
 /// 6052, 3.1).
 const PUBLIC: [&str; 5] = ["0.0.0.0/1", "128.0.0.0/2", "192.0.0.0/3", "2000::/3", "64:ff9b::/96"];
@@ -26,14 +28,6 @@ const NOT_PUBLIC: [&str; 11] = [
     "2001::/23",
     "2002::/16",
 ];
-
-/// The addresses of the host's devices.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct HostAddresses {
-    pub(crate) own: Vec<IpAddr>,
-    /// The IPv6 prefixes of the LANs. Unlike their IPv4 subnets, these are usually public.
-    pub(crate) on_link: Vec<IpNet>,
-}
 
 /// The zones of one host.
 pub(crate) struct Zones {
