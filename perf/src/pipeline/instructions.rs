@@ -139,19 +139,28 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
 /// The entry point of the child process under callgrind: processes a fixed number of packets for
 /// each workload in the comma-separated `names`, and makes callgrind dump its counts after each.
 pub fn under_callgrind(names: &str) -> Result<(), Error> {
-    for name in names.split(',') {
-        let workload = Workload::named(name)?;
-        let mut harness = Harness::new(workload)?;
-        if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
-            || workload.variant() == Variant::Mixed
-        {
-            harness.warm_up(WARM_UP_BATCHES, BATCH_SIZE);
-        }
+    for group in Vec::from_iter(names.split(',')).chunks(GROUP_SIZE) {
+        let mut prepared: Vec<_> =
+            group.iter().map(|name| prepare(name)).collect::<Result<_, _>>()?;
         control_callgrind(&["instrumentation on"])?;
-        process_packets(&mut harness, workload);
-        control_callgrind(&["dump", "instrumentation off"])?;
+        for (workload, harness) in &mut prepared {
+            process_packets(harness, workload);
+            control_callgrind(&["dump"])?;
+        }
+        control_callgrind(&["instrumentation off"])?;
     }
     Ok(())
+}
+
+fn prepare(name: &str) -> Result<(&'static Workload, Harness), Error> {
+    let workload = Workload::named(name)?;
+    let mut harness = Harness::new(workload)?;
+    if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
+        || workload.variant() == Variant::Mixed
+    {
+        harness.warm_up(WARM_UP_BATCHES, BATCH_SIZE);
+    }
+    Ok((workload, harness))
 }
 
 /// Sends monitor commands to callgrind. Does nothing unless this process was started under
@@ -204,6 +213,10 @@ fn count_allocations(workload: &'static Workload) -> Result<u64, Error> {
 /// The environment variable that tells the child process that it runs under callgrind and may send
 /// monitor commands.
 const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
+
+/// The number of workloads whose tables are built together. Whenever instrumentation is switched,
+/// valgrind translates all code again, which takes longer than most workloads.
+const GROUP_SIZE: usize = 12;
 
 const BATCH_SIZE: usize = 256;
 /// The number of warm-up batches: enough for the flow cache to fill, or to disable itself.

@@ -13,9 +13,14 @@ pub(crate) fn closest_match<'c>(
         return None;
     }
     let word = word.to_lowercase();
+    let max_distance = (word_len / 3).max(1);
+    // Each character that a candidate lacks costs an edit. That is much faster to count.
+    let may_be_close = |candidate: &&str| {
+        word.chars().filter(|char| !candidate.contains(*char)).nth(max_distance).is_none()
+    };
     let distance = |candidate: &&str| strsim::damerau_levenshtein(&word, candidate);
-    let closest = candidates.min_by_key(distance)?;
-    (distance(&closest) <= (word_len / 3).max(1)).then_some(closest)
+    let closest = candidates.filter(may_be_close).min_by_key(distance)?;
+    (distance(&closest) <= max_distance).then_some(closest)
 }
 
 #[cfg(test)]
