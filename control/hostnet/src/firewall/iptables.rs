@@ -69,6 +69,11 @@ fn is_jump_to_docker(rule: &Rule) -> bool {
     matches!(&rule.action, Action::Jump(chain) if chain == "DOCKER-USER")
 }
 
+/// The comment of the rules of the heddle instance whose TAP is `device`.
+pub(super) fn comment_for(device: &str) -> String {
+    format!("{COMMENT_PREFIX}{device}")
+}
+
 /// Whether the rule is an allow rule of any heddle instance.
 pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
     rule.comment.as_ref().is_some_and(|text| text.starts_with(COMMENT_PREFIX))
@@ -86,7 +91,7 @@ enum Edit {
 }
 
 fn plan_edits(rules: &[Rule], device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
-    let comment = format!("{COMMENT_PREFIX}{device}");
+    let comment = comment_for(device);
     let as_own_rule =
         |rule: &Rule| Allow::from_rule(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
     let mut surplus_rules: Vec<_> = rules.iter().filter_map(as_own_rule).collect();
@@ -142,7 +147,15 @@ fn apply(
 }
 
 impl Allow {
-    fn from_rule(rule: &Rule) -> Option<Self> {
+    /// The device, if it accepts all packets from one.
+    pub(super) fn into_source(self) -> Option<String> {
+        match self {
+            Self::From(device) => Some(device),
+            _ => None,
+        }
+    }
+
+    pub(super) fn from_rule(rule: &Rule) -> Option<Self> {
         let device_name = |field| {
             let condition =
                 rule.conditions.iter().find(|condition| condition.tests_field(field))?;
@@ -172,4 +185,4 @@ impl Allow {
 /// An allow rule's comment is this prefix followed by the device's name.
 const COMMENT_PREFIX: &str = "heddle:";
 /// How long the legacy back end waits for the xtables lock.
-const LOCK_WAIT_SECONDS: &str = "5";
+pub(super) const LOCK_WAIT_SECONDS: &str = "5";

@@ -7,6 +7,7 @@
 
 mod access;
 mod blocker;
+mod docker_isolation;
 mod evaluate;
 mod firewalld;
 mod iptables;

@@ -132,6 +132,31 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
 }
 
 #[test]
+fn dockers_isolation_chain_has_a_rule_only_before_engine_28() {
+    for backend in BACKENDS {
+        in_test_netns(|state| {
+            let iptables = format!("iptables-{backend}");
+            let rule_count =
+                || sh(&format!("{iptables} -S DOCKER-ISOLATION-STAGE-1")).matches("-i out").count();
+            sh(&format!(
+                "{iptables} -P FORWARD DROP; for n in 1 2; do {iptables} -N DOCKER-ISOLATION-STAGE-$n; done"
+            ));
+            let mut reconciler = Reconciler::new(access(&SUBNETS, true), Some(state));
+            let mut now = Instant::now();
+            for (change, expected) in
+                [("-S", 1), ("-N DOCKER-FORWARD", 0), ("-X DOCKER-FORWARD", 1)]
+            {
+                sh(&format!("{iptables} {change}"));
+                reconcile(&mut reconciler, &mut now);
+                assert_eq!(rule_count(), expected, "{backend} {change}");
+            }
+            Watcher::new(state).clear("out");
+            assert_eq!(rule_count(), 0);
+        });
+    }
+}
+
+#[test]
 fn two_instances_do_not_keep_reordering_their_allow_rules() {
     netdev::require_root!();
     in_test_netns(|state| {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use netdev::netlink::nftables::Nftables;
 
 use super::access::Access;
+use super::docker_isolation;
 use super::iptables::Allow;
 use super::names::unusable_name;
 use super::packet::Version;
@@ -225,12 +226,12 @@ impl Reconciler {
         let edit_table = |table| {
             Ok(iptables::reconcile(table, device, self.setup.last_drop_is_policy, desired_rules)?)
         };
-        let mut results: Vec<_> = self.ruleset.tables.iter().map(edit_table).collect();
+        let isolate = |table| Ok(docker_isolation::reconcile(table, device, desired_rules)?);
+        let tables = self.ruleset.tables.iter();
+        let mut results: Vec<_> =
+            tables.clone().map(isolate).chain(tables.map(edit_table)).collect();
         let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
-        let zones = rules.filter_map(|rule| match rule {
-            Allow::From(device) => Some(device),
-            _ => None,
-        });
+        let zones = rules.filter_map(Allow::into_source);
         let state_dir = self.state_dir.as_deref();
         results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state_dir));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
