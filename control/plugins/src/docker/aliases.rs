@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use super::driver::{Driver, object_name};
 use super::engine::{Engine, EngineError, with_timeout};
-use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Image, NetworkEndpoints};
+use super::engine_objects::{
+    ContainerDetails, ContainerEndpoint, ContainerId, Event, Image, NetworkEndpoints,
+};
 use super::identity::{self, Evidence, Identity, Labels};
 use super::services::SyncError;
 use super::tasks::ID_LEN as SWARM_ID_LEN;
@@ -63,8 +65,10 @@ impl<'a> Describer<'a> {
     /// Describes all containers, and then each one that is connected or renamed, until the engine
     /// ends the stream.
     pub(super) async fn run(mut self) -> Result<(), SyncError> {
-        let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
+        let actions = ["connect", "rename", "destroy"];
+        let filters = json!({ "type": ["container", "network"], "event": actions });
         let mut events = self.engine.events(&filters).await?;
+        self.forget_removed_containers().await?;
         let mut containers = self.engine.containers(&json!({})).await?;
         containers.retain(|container| {
             container
@@ -82,13 +86,28 @@ impl<'a> Describer<'a> {
                     container => self.update_container(id, &container?).await?,
                 }
             }
-            let container_of = |Event { action, mut actor }| match &*action {
-                "connect" => actor.attributes.remove("container"),
-                _ => Some(actor.id),
-            };
             let Some(batch) = events.next_batch().await? else { return Ok(()) };
-            ids = batch.into_iter().filter_map(container_of).collect();
+            ids.clear();
+            for Event { action, mut actor } in batch {
+                match (&*action, self.driver) {
+                    ("connect", _) => ids.extend(actor.attributes.remove("container")),
+                    ("destroy", Some(driver)) => {
+                        driver.remembered_rules.retain(|id| id != actor.id)
+                    }
+                    ("destroy", None) => {}
+                    _ => _ = ids.insert(actor.id),
+                }
+            }
         }
+    }
+
+    async fn forget_removed_containers(&self) -> Result<(), EngineError> {
+        let rules = self.driver.map(|driver| &driver.remembered_rules);
+        let Some(rules) = rules.filter(|rules| !rules.is_empty()) else { return Ok(()) };
+        let containers: Vec<ContainerId> = self.engine.get_json("/containers/json?all=1").await?;
+        let ids = BTreeSet::from_iter(containers.into_iter().map(|container| container.id));
+        rules.retain(|id| ids.contains(id));
+        Ok(())
     }
 
     fn has_network(&self, id: &str) -> bool {
@@ -103,6 +122,12 @@ impl<'a> Describer<'a> {
         let networks = &container.network_settings.networks;
         if !networks.values().any(|endpoint| self.has_network(&endpoint.network)) {
             return Ok(());
+        }
+        let remembered_rules = self.driver.map(|driver| &driver.remembered_rules);
+        for (network, endpoint) in networks {
+            if let Some(rules) = remembered_rules.filter(|_| self.has_network(&endpoint.network)) {
+                rules.update(id, network, endpoint);
+            }
         }
         let mut endpoints = Vec::new();
         let mut foreign = Vec::new();
@@ -142,23 +167,30 @@ impl<'a> Describer<'a> {
                 &current,
                 description.clone(),
             );
-            if patch.iter().all(|(key, value)| current[key] == *value) {
-                continue;
+            let rules = remembered_rules.map(|rules| rules.patch(id, network, endpoint, &current));
+            let rules = rules.unwrap_or_default();
+            if rules.values().any(|value| !value.is_null()) {
+                let container = container.name.trim_start_matches('/');
+                tracing::info!(container, network, "connected without its rules, so it keeps them");
             }
-            match self
-                .client
-                .call(Method::PATCH, &endpoint_path(endpoint), Some(&patch.into()))
-                .await
-            {
-                Err(error) if error.is_not_found() => {}
-                Err(client::Error::Rejected { message, .. }) => {
-                    tracing::warn!(
-                        name = object_name(&endpoint.id),
-                        "cannot set a container's aliases: {message}"
-                    );
+            // Its DNS queries wait for the description, so the rules come first.
+            for patch in [rules, patch] {
+                if patch.iter().any(|(key, value)| current[key] != *value) {
+                    self.apply(endpoint, patch).await?;
                 }
-                result => _ = result?,
             }
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, endpoint: &ContainerEndpoint, patch: Keys) -> Result<(), client::Error> {
+        match self.client.call(Method::PATCH, &endpoint_path(endpoint), Some(&patch.into())).await {
+            Err(error) if error.is_not_found() => {}
+            Err(client::Error::Rejected { message, .. }) => {
+                let name = object_name(&endpoint.id);
+                tracing::warn!(name, "cannot update a container's endpoint: {message}");
+            }
+            result => _ = result?,
         }
         Ok(())
     }

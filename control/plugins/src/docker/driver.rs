@@ -16,6 +16,7 @@ use super::error::{DriverError, Result};
 use super::ipam::{ADDRESS_SPACES, Pools};
 use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
 use super::options;
+use super::remembered_rules::RememberedRules;
 use super::state::{Entry, StateFile};
 use super::swarm::Scope;
 use crate::network::prefer_offload;
@@ -31,6 +32,7 @@ pub(super) struct Driver {
     pub(super) engine_process: Cell<EngineProcess>,
     pub(super) scope: Scope,
     pub(super) state: StateFile,
+    pub(super) remembered_rules: RememberedRules,
     pub(super) pools: Pools,
     /// Serialises the deletion of swarm networks that Docker has released with `FreeNetwork`.
     pub(super) removal_lock: Mutex<()>,
@@ -87,6 +89,7 @@ impl Driver {
             engine_process: Cell::default(),
             scope,
             state,
+            remembered_rules: RememberedRules::default(),
             pools: Pools::default(),
             removal_lock: Mutex::default(),
             // In swarm scope, start with a clean-up: a managed plugin starts only when Docker

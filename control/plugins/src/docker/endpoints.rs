@@ -37,7 +37,10 @@ impl Driver {
         }
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
-        let rules = self.rule_keys(request)?;
+        let mut rules = self.rule_keys(request)?;
+        if rules.is_empty() {
+            rules = self.waiting_keys(&request.network, &entry.name).await?;
+        }
         let device = device_name(&request.endpoint);
         let spec = EndpointSpec {
             name: &name,
@@ -124,6 +127,7 @@ impl Driver {
 
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
         self.ifnames.borrow_mut().remove(name);
+        self.remembered_rules.forget_endpoint(name);
         publish::unpublish(self.api().await, name).await?;
         Ok(self.api().await.delete_endpoint(name).await?)
     }

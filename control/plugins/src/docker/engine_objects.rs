@@ -218,6 +218,13 @@ pub(super) struct Container {
     pub(super) network_settings: NetworkSettings,
 }
 
+/// Only the ID of an entry of that list.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerId {
+    pub(super) id: String,
+}
+
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {

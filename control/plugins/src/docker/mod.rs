@@ -35,6 +35,7 @@ mod orphans;
 mod pacing;
 mod ports;
 mod problems;
+mod remembered_rules;
 mod reply;
 mod services;
 mod shared_parent;
@@ -72,6 +73,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use driver::Driver;
 use error::{DriverError, Result};
+use remembered_rules::RememberedRules;
 use state::StateFile;
 
 pub use aliases::container_names;
@@ -99,7 +101,7 @@ impl Plugin {
     /// from the directory `state`. In swarm scope an unreadable file fails each request instead.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
         let new_driver = |state| Driver::new(AsyncClient::at(api), state, scope);
-        let driver = match StateFile::open(state) {
+        let mut driver = match StateFile::open(state) {
             // If a managed plugin exits, Docker delays its own start, and then disables the plugin.
             Err(error) if scope == Scope::Swarm => {
                 tracing::error!(%error, "the plugin refuses all requests");
@@ -107,6 +109,9 @@ impl Plugin {
             }
             state => new_driver(state?),
         };
+        if scope == Scope::Local {
+            driver.remembered_rules = RememberedRules::open(state)?;
+        }
         Ok(Self { driver: Rc::new(driver), socket })
     }
 

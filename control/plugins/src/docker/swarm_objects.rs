@@ -57,6 +57,8 @@ struct ContainerSpec {
 struct NetworkTarget {
     #[serde(rename = "Target")]
     id: Option<String>,
+    #[serde(rename = "DriverOpts")]
+    options: Option<BTreeMap<String, String>>,
 }
 
 /// What the swarm has allocated for a service.
@@ -131,9 +133,18 @@ impl Service {
 
     /// The IDs of the networks that new tasks get.
     pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
+        self.network_targets().filter_map(|target| target.id.as_deref())
+    }
+
+    /// Whether it has the option `acl` in the network with this ID.
+    pub(super) fn has_rules_in(&self, network: &str) -> bool {
+        let targets = self.network_targets().filter(|target| target.id.as_deref() == Some(network));
+        targets.flat_map(|target| &target.options).any(|options| options.contains_key("acl"))
+    }
+
+    fn network_targets(&self) -> impl Iterator<Item = &NetworkTarget> {
         let current = self.spec.task_template.networks.as_ref().filter(|list| !list.is_empty());
-        let targets = current.or(self.spec.networks.as_ref());
-        targets.into_iter().flatten().filter_map(|target| target.id.as_deref())
+        current.or(self.spec.networks.as_ref()).into_iter().flatten()
     }
 
     /// The service's virtual IP addresses, each with its network's ID.

@@ -1,5 +1,6 @@
-//! Reports the access rules that the engine shows for a running container, and that never reach
-//! heddle. Docker's own drivers ignore unknown options, so nothing else would notice them.
+//! Reports the access rules that the engine shows for a running container or a swarm service, and
+//! that never reach heddle. Docker's own drivers ignore unknown options, so nothing else would
+//! notice them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +14,13 @@ use super::driver::object_name;
 use super::engine::{Engine, EngineError};
 use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Network};
 use super::services::SyncError;
+use super::swarm_objects::Service;
 use super::tasks::ID_LEN as SWARM_ID_LEN;
 
 /// More findings would exceed the API's limit for a request.
 const MAX_REPORTED: usize = 200;
 const MAX_OPTION_CHARS: usize = 40;
+const SWARM_ADVICE: &str = "move the service to a new network with the driver heddle:swarm; a deployment keeps an existing network's driver";
 
 /// An entry of `PUT /v1/unenforced-rules`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -33,30 +36,65 @@ pub(super) async fn follow(engine: &Engine, client: &AsyncClient) -> Result<(), 
     let actions = ["connect", "disconnect", "rename", "die"];
     let filters = json!({ "type": ["container", "network"], "event": actions });
     let mut events = engine.events(&filters).await?;
+    let mut service_events = engine.events(&json!({ "type": ["service"] })).await?;
+    let mut service_findings = check_services(engine).await?;
     let containers = engine.containers(&json!({})).await?;
     let mut ids = BTreeSet::from_iter(containers.into_iter().map(|container| container.id));
     let mut findings = BTreeMap::new();
     let mut reported = None;
     loop {
-        for id in ids {
+        for id in std::mem::take(&mut ids) {
             match check(engine, client, &id).await? {
                 found if found.is_empty() => findings.remove(&id),
                 found => findings.insert(id, found),
             };
         }
-        let current = Vec::from_iter(findings.values().flatten().take(MAX_REPORTED).cloned());
+        let all_findings = service_findings.iter().chain(findings.values().flatten());
+        let current = Vec::from_iter(all_findings.take(MAX_REPORTED).cloned());
         if reported.as_ref() != Some(&current) {
             let body = json!({ "gaps": current });
             client.call(Method::PUT, "/v1/unenforced-rules", Some(&body)).await?;
             reported = Some(current);
         }
-        let Some(batch) = events.next_batch().await? else { return Ok(()) };
+        let batch = tokio::select! {
+            batch = events.next_batch() => batch?,
+            batch = service_events.next_batch() => {
+                service_findings = check_services(engine).await?;
+                batch?.map(|_| Vec::new())
+            }
+        };
+        let Some(batch) = batch else { return Ok(()) };
         let container_to_check = |Event { action, mut actor }| {
             let id = actor.attributes.remove("container").unwrap_or(actor.id);
             (action == "connect" || findings.contains_key(&id)).then_some(id)
         };
         ids = batch.into_iter().filter_map(container_to_check).collect();
     }
+}
+
+/// The services with rules in one of Docker's overlays. Only a manager knows them.
+async fn check_services(engine: &Engine) -> Result<Vec<Finding>, EngineError> {
+    let filters = json!({ "driver": ["overlay"] });
+    let overlays: Vec<Network> = engine.list("/networks", &filters).await?;
+    let services: Vec<Service> = match engine.list("/services", &json!({})).await {
+        Err(EngineError::Rejected(_)) => Vec::new(),
+        services => services?,
+    };
+    let mut findings = Vec::new();
+    for service in &services {
+        for network in overlays.iter().filter(|network| service.has_rules_in(&network.id)) {
+            findings.push(Finding {
+                container: format!("service {}", service.spec.name.as_deref().unwrap_or_default()),
+                problem: foreign_network_problem(&network.name),
+                fix: SWARM_ADVICE,
+            });
+        }
+    }
+    Ok(findings)
+}
+
+fn foreign_network_problem(network: &str) -> String {
+    format!("nothing enforces its rules in network {network}, which is not heddle's")
 }
 
 async fn check(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Finding>, SyncError> {
@@ -89,9 +127,7 @@ async fn find(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Fin
         if client.endpoint(&object_name(&endpoint.id)).await?.is_none()
             && has_rules(engine, endpoint).await?
         {
-            let problem =
-                format!("nothing enforces its rules in network {network}, which is not heddle's");
-            add(problem, driver_advice(endpoint));
+            add(foreign_network_problem(network), driver_advice(endpoint));
         }
     }
     Ok(findings)
@@ -119,7 +155,7 @@ async fn has_rules(engine: &Engine, endpoint: &ContainerEndpoint) -> Result<bool
 
 fn driver_advice(endpoint: &ContainerEndpoint) -> &'static str {
     if endpoint.network.len() == SWARM_ID_LEN {
-        "move the service to a new network with the driver heddle:swarm; a deployment keeps an existing network's driver"
+        SWARM_ADVICE
     } else {
         "create that network again with `driver: heddle`"
     }
