@@ -137,8 +137,8 @@ pub trait Pipeline {
     /// a second pass decides.
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>);
 
-    /// Applies egress processing to one packet, copy or segment. The only verdict that it returns
-    /// is a drop.
+    /// Applies egress processing to one packet, copy or segment. The only verdicts that it returns
+    /// are a drop, and a handoff of a packet that it has rewritten into a reply.
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step;
 
     /// Applies [egress processing](Self::emit) to consecutive packets with the same egress, while

@@ -106,9 +106,9 @@ pub(crate) fn check_egress(
     egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let check_uncached = |state: &mut WorkerState, packet: &Packet| {
+    let check_uncached = |state: &mut WorkerState, packet: &mut Packet| {
         egress::fit(tables.port(egress.port), egress, packet)?;
-        acl::deliver::<Untraced>(state, tables, (policy, egress), packet)
+        acl::deliver_or_reject::<Untraced>(state, tables, (policy, egress), packet)
     };
     if !state.cache.as_mut().is_some_and(|cache| cache.should_use(packets.len())) {
         return Emitted::of(packets, |packet| check_uncached(state, packet));

@@ -118,7 +118,9 @@ pub fn emit<T: Trace>(
             egress::confine(*segment, egress)?;
             match &port.policy {
                 None => Continue(()),
-                Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, egress), packet),
+                Some(policy) if T::ON => {
+                    acl::deliver_or_reject::<T>(state, tables, (policy, egress), packet)
+                }
                 Some(policy) => {
                     cache::check_egress(state, tables, policy, egress, slice::from_mut(packet))
                         .refused

@@ -12,6 +12,7 @@ use toml::de::DeTable;
 use crate::document::report::{Kind, MAX_PROBLEMS, Problem, Report};
 use crate::document::{Fields, Key, Node, Path, Table, Value, keys, table, tables};
 use crate::host::cluster::{CLUSTER, Cluster};
+use crate::host::defaults::VersionedKeys;
 use crate::host::outside::{OUTSIDE_TABLE, Outside};
 use crate::host::{HOST, Host};
 use crate::underlay::encryption::{ENCRYPTION, Encryption};
@@ -78,6 +79,10 @@ pub struct ConfigFile {
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`.
     pub last_drop_is_policy: bool,
+    /// `host.reject_outgoing`.
+    pub rejects_outgoing: bool,
+    /// What the newest value of `host.defaults` would change, as commented lines of `[host]`.
+    pub changes_of_newest_defaults: Vec<String>,
     /// `host.busy_poll`.
     pub busy_poll: bool,
     /// Whether the file sets `host.memory`.
@@ -133,6 +138,8 @@ impl From<Config> for ConfigFile {
             has_cluster_dns: false,
             routes_swarm_subnets: true,
             last_drop_is_policy: false,
+            rejects_outgoing: false,
+            changes_of_newest_defaults: Vec::new(),
             busy_poll: true,
             has_memory: true,
             network_keys: BTreeSet::new(),
@@ -184,28 +191,33 @@ impl ConfigFile {
             let networks = networks.zip(config.networks.clone()).map(|(node, network)| {
                 NetworkDefinition { network, routing: Routing::from_node(node) }
             });
-            let host_flag = |read: fn(&mut Fields<'_>) -> bool| {
-                Fields::read(root.get("host")?, Path::default(), &HOST, &mut Vec::new(), read)
-            };
+            let versioned = read_host(&root, VersionedKeys::read).unwrap_or_default();
             let ports = table_list(&root, "port", &mut problems);
             let guests = ports.iter().filter_map(Guest::from_node).collect();
             let access =
                 ports.iter().map(|node| (name_of(node).to_owned(), Access::from_node(node)));
             return Ok(Self {
                 access: access.filter(|(_, access)| *access != Access::default()).collect(),
-                has_cluster_dns: host_flag(Host::read_cluster_dns).unwrap_or(false),
+                has_cluster_dns: versioned.cluster_dns,
                 config,
                 networks: networks.collect(),
                 guests,
-                routes_swarm_subnets: host_flag(Host::read_route_swarm_subnets).unwrap_or(true),
-                last_drop_is_policy: host_flag(Host::read_last_drop_is_policy).unwrap_or(false),
-                busy_poll: host_flag(Host::read_busy_poll).unwrap_or(true),
+                routes_swarm_subnets: versioned.route_swarm_subnets,
+                last_drop_is_policy: versioned.last_drop_is_policy,
+                rejects_outgoing: versioned.reject_outgoing,
+                changes_of_newest_defaults: versioned.pending_changes,
+                busy_poll: read_host(&root, Host::read_busy_poll).unwrap_or(true),
                 has_memory: root.get("host").is_some_and(|host| host.get("memory").is_some()),
                 network_keys,
             });
         }
         Err(locate_problems(&root, text, file_name, problems))
     }
+}
+
+/// Reads keys of a valid `[host]`; `None` if the file has no such table.
+fn read_host<T>(root: &Node, read: fn(&mut Fields<'_>) -> T) -> Option<T> {
+    Fields::read(root.get("host")?, Path::default(), &HOST, &mut Vec::new(), read)
 }
 
 fn load_text(path: &FilePath, file_name: &str) -> Result<String, Report> {

@@ -43,6 +43,7 @@ fn warn_of_other_keys(path: &Path, file: &ConfigFile, has_network_keys: bool) {
     let has_host_keys = file.has_cluster_dns
         || !file.routes_swarm_subnets
         || file.last_drop_is_policy
+        || file.rejects_outgoing
         || !file.busy_poll;
     for (has_keys, table) in
         [(has_host_keys, "[host]"), (has_network_keys, "[[network]]"), (has_port_keys, "[[port]]")]

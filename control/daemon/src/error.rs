@@ -59,8 +59,8 @@ pub enum Error {
     OwnedByHost { service: String, host: String },
     #[error(
         "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
-         cannot be modified, and its other keys only when all hosts have protocol version 2, or 3 \
-         for the keys that are new in heddle 0.4.0"
+         cannot be modified, and its other keys only when all hosts have protocol version 2, 3 \
+         for the keys that are new in heddle 0.4.0, or 4 for the forms of rules that are new in 0.5.0"
     )]
     SharedNetwork(String),
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]

@@ -46,6 +46,7 @@ impl Daemon {
             routes_swarm_subnets,
             last_drop_is_policy,
             has_cluster_dns,
+            rejects_outgoing,
             busy_poll,
             ..
         } = file;
@@ -55,6 +56,8 @@ impl Daemon {
         local.switch.host_network.last_drop_is_policy = last_drop_is_policy;
         local.switch.route_swarm_subnets(routes_swarm_subnets);
         let result = local.switch.set_cluster_dns(has_cluster_dns);
+        local.exit_on_error(result)?;
+        let result = local.switch.set_reject_outgoing(rejects_outgoing);
         local.exit_on_error(result)?;
         let result = local.switch.set_busy_poll(busy_poll);
         local.exit_on_error(result)?;

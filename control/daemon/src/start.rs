@@ -93,6 +93,7 @@ impl Daemon {
         switch.host_network.last_drop_is_policy = file.last_drop_is_policy;
         switch.set_busy_poll(file.busy_poll).map_err(Error::Switch)?;
         switch.set_cluster_dns(file.has_cluster_dns).map_err(Error::Switch)?;
+        switch.set_reject_outgoing(file.rejects_outgoing).map_err(Error::Switch)?;
         if is_cold_start {
             crate::attachments::remove_dead(
                 &mut store,

@@ -21,7 +21,13 @@ pub(super) fn check(path: &Path) -> Result<String, Failure> {
     }
     let mut warnings = file_warnings(&file, &summary.model);
     warnings.extend(own_fingerprint(&file.config));
-    Ok(warnings.iter().fold(summary.to_string(), |text, warning| text + &format!("\n{warning}\n")))
+    let mut text = summary.to_string();
+    text.extend(warnings.iter().map(|warning| format!("\n{warning}\n")));
+    if !file.changes_of_newest_defaults.is_empty() {
+        text.push_str("\nnote: `defaults = \"0.5\"` in [host] would set:\n");
+        text.extend(file.changes_of_newest_defaults.iter().map(|line| format!("  {line}\n")));
+    }
+    Ok(text)
 }
 
 /// Finds a peer that has this host's fingerprint. It creates no identity.

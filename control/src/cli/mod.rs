@@ -21,7 +21,7 @@ mod objects;
 mod observe;
 mod output;
 mod perf;
-mod policy_check;
+mod policy;
 mod replay;
 mod search;
 mod service;

@@ -7,11 +7,13 @@ use api::query;
 use clap::{Args, Subcommand};
 use client::Client;
 use config::units::Interval;
-use diagnostics::connections::{self, LogLine};
+use diagnostics::connections::{self, Folder, LogLine};
+use protocols::dns::ResolvConf;
 use switch::access::log::{EndpointFilter, EndpointSummary, Summary};
 
 use super::output::print_json;
-use super::{Failure, policy_check, print};
+use super::policy::{allow, check, suggest};
+use super::{Failure, print};
 
 #[derive(Debug, Args)]
 pub(super) struct Observe {
@@ -49,17 +51,20 @@ struct Scope {
 #[derive(Debug, Subcommand)]
 pub(super) enum Policy {
     /// Print the smallest rules for what a project has done, as a Compose override file.
+    ///
+    /// Run it in the project's directory. It adds to the rules that exist.
     Suggest {
         #[command(flatten)]
         input: Input,
-        /// Make the rules only report what they would deny.
-        #[arg(long)]
-        audit: bool,
+        #[command(flatten)]
+        options: suggest::Options,
     },
+    /// Allow a name in a running container, and print the rule for its file.
+    Allow(allow::Options),
     /// Compare the rules of a Compose or stack file with those in force on this host.
     ///
     /// It also names rules that match nothing or too much, and exits with 1 if it finds anything.
-    Check(policy_check::Check),
+    Check(check::Check),
     /// Print an HTML page of the services and domains, and of the connections between them.
     Map(Input),
     /// Print the totals of the connections as JSON, to combine those of several hosts.
@@ -93,29 +98,27 @@ pub(super) fn run(client: &Client, options: &Observe) -> Result<(), Failure> {
     if !options.json {
         print(LogLine::heading())?;
     }
+    let mut folder = Folder::new(&std::fs::read_to_string(ResolvConf::PATH).unwrap_or_default());
     while let Some(batch) = client.block_on(lines.next_batch())? {
-        print(if options.json { batch } else { format_lines(&batch)? })?;
+        print_lines(&if options.json { batch } else { folder.format(parse_lines(&batch)?) })?;
     }
-    Ok(())
+    print_lines(&folder.finish())
 }
 
-fn format_lines(json_lines: &str) -> Result<String, Failure> {
-    let mut text = String::new();
-    for line in json_lines.lines() {
-        let line: LogLine = serde_json::from_str(line).map_err(Failure::version_mismatch)?;
-        text.push_str(line.to_string().trim_end());
-        text.push('\n');
-    }
-    Ok(text)
+fn parse_lines(json_lines: &str) -> Result<Vec<LogLine>, Failure> {
+    let lines = json_lines.lines().map(serde_json::from_str);
+    lines.collect::<Result<_, _>>().map_err(Failure::version_mismatch)
+}
+
+fn print_lines(text: &str) -> Result<(), Failure> {
+    if text.is_empty() { Ok(()) } else { print(text) }
 }
 
 pub(super) fn run_policy(client: &Client, command: &Policy) -> Result<(), Failure> {
     match command {
-        Policy::Suggest { input, audit } => print(
-            connections::compose_override(&input.read(client)?, *audit)
-                .map_err(Failure::from_error)?,
-        ),
-        Policy::Check(options) => policy_check::run(client, options),
+        Policy::Suggest { input, options } => suggest::run(client, &input.read(client)?, options),
+        Policy::Allow(options) => allow::run(client, options),
+        Policy::Check(options) => check::run(client, options),
         Policy::Map(input) => {
             let endpoints = input.read(client)?;
             if endpoints.is_empty() {

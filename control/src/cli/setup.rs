@@ -148,9 +148,7 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          docker      = \"/run/docker/plugins/heddle.sock\"\n\
          swarm       = \"/run/docker.sock\"\n\
          swarm_setup = true\n\
-         cluster_dns = true\n\
-         route_swarm_subnets = false\n\
-         last_drop_is_policy = true\n\n\
+         defaults    = \"0.5\"\n\n\
          [cluster]\n\
          port = 7950\n\
          {network_toml}{UNDERLAY_TOML}"

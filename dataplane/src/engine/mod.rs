@@ -359,7 +359,7 @@ impl<P: Pipeline> Engine<P> {
             self.count_tunnel_tx(egress.port, emitted.packets as u64, emitted.bytes);
         }
         let Some(verdict) = emitted.refused else { return emitted.packets };
-        packets.consume_each(1, |packet| self.drop_packet(drop_reason(verdict), packet));
+        packets.consume_each(1, |packet| self.refuse(verdict, packet));
         emitted.packets + 1
     }
 
@@ -404,7 +404,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Removes the last packet from a port's transmit buffer, because egress processing has dropped
+    /// Removes the last packet from a port's transmit buffer, because egress processing has refused
     /// it.
     #[cold]
     #[inline(never)]
@@ -414,7 +414,20 @@ impl<P: Pipeline> Engine<P> {
             && let Some(packet) = queue.tx_packets.pop()
         {
             queue.tx_bytes -= packet.len() as u64;
-            self.drop_packet(drop_reason(verdict), packet);
+            self.refuse(verdict, packet);
+        }
+    }
+
+    /// Executes a verdict of egress processing.
+    #[cold]
+    #[inline(never)]
+    fn refuse(&mut self, verdict: Verdict, packet: Packet) {
+        match verdict {
+            Verdict::Drop(reason) => self.drop_packet(reason, packet),
+            Verdict::Handoff(worker) => {
+                self.hand_off::<Untraced>(worker, WorkerMessage::Walk(packet))
+            }
+            _ => self.drop_packet(drops::NO_QUEUE, packet),
         }
     }
 
@@ -527,12 +540,4 @@ impl<P: Pipeline> Engine<P> {
 
 fn total_bytes(packets: &[Packet]) -> u64 {
     packets.iter().map(|packet| packet.len() as u64).sum()
-}
-
-/// Extracts the drop reason from the verdict that egress processing returned.
-fn drop_reason(verdict: Verdict) -> Reason {
-    match verdict {
-        Verdict::Drop(reason) => reason,
-        _ => drops::NO_QUEUE,
-    }
 }

@@ -15,7 +15,7 @@ use crate::tables::connection_log::{Event, Judgement, LogWriter};
 use crate::tables::conntrack::Meter;
 use crate::tables::host::is_alias;
 use crate::tables::policy::{
-    Binding, Direction, DomainTag, Flow, Mode, Policy, ResolvedAddresses, Rules,
+    Binding, Direction, DomainTag, Flow, Mode, PendingLookups, Policy, ResolvedAddresses, Rules,
 };
 
 /// The ACLs that apply to an endpoint, in the order of evaluation.
@@ -145,6 +145,23 @@ impl<'t> Acls<'t> {
     /// The ACL and the index of the rule that decides.
     pub(super) fn rule_of(self, judgement: Judgement) -> Option<(&'t Rules, u32)> {
         self.in_order()[usize::from(judgement.is_of_network)].zip(judgement.rule)
+    }
+
+    /// Whether the sender of a denied packet gets an answer. A missing identity is temporary, so
+    /// then it does not.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn rejects(self, judgement: Judgement, opens_outgoing_flow: bool) -> bool {
+        let rule = self.rule_of(judgement);
+        let is_final_denial = rule.is_none_or(|(rules, index)| rules.is_unconditional(index));
+        let rejects_outgoing = self.binding().is_some_and(|binding| binding.rejects_outgoing);
+        !judgement.lacks_identity
+            && (rule.is_some_and(|(rules, index)| rules.rejects(index))
+                || is_final_denial && opens_outgoing_flow && rejects_outgoing)
+    }
+
+    pub(super) fn lookups(self) -> Option<&'t PendingLookups> {
+        self.binding()?.lookups.as_deref()
     }
 
     /// Whether a DNS response or its expiry can change a flow's `judgement`.

@@ -82,7 +82,7 @@ pub(super) fn ip_addresses(packet: &Packet) -> Option<Ends> {
 
 /// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for
 /// non-first fragments.
-fn header_offsets(packet: &Packet) -> Option<Headers> {
+pub(super) fn header_offsets(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
     let kind = layers.kind;
     let l3 = layers.l3.into();

@@ -11,7 +11,9 @@
 mod evaluate;
 mod fixed;
 mod flow_kind;
+mod lookup;
 mod proxied;
+mod reject;
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow::{Break, Continue};
@@ -39,9 +41,25 @@ use crate::tables::{Role, Tables};
 use evaluate::{Acls, Tuple};
 pub(crate) use fixed::FixedVerdict;
 use flow_kind::FlowKind;
+use reject::REJECTED;
 
-/// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops the packet if an ACL
-/// denies it.
+/// What the ACLs do with a packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Allow,
+    Drop,
+    Reject,
+}
+
+impl Outcome {
+    #[inline(always)]
+    const fn allow_if(is_allowed: bool) -> Self {
+        if is_allowed { Self::Allow } else { Self::Drop }
+    }
+}
+
+/// Applies the sending endpoint's ACLs and DSCP marking to a packet, and drops or rejects the packet
+/// if an ACL denies it.
 pub fn send<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -52,7 +70,10 @@ pub fn send<T: Trace>(
     if let Some(acls) = acls
         && (!is_for_gateway(from, packet) || host::takes(tables, from, packet))
     {
-        check_packet::<T>(state, acls, from.id, Direction::Sent, packet)?;
+        let outcome = check_packet::<T>(state, acls, from.id, Direction::Sent, packet);
+        if outcome != Outcome::Allow {
+            return Break(reject::deny_sent::<T>(state, tables, from, outcome, packet));
+        }
     }
     if let Some(marking) = policy.marking {
         marking.mark(packet);
@@ -69,6 +90,35 @@ pub fn deliver<T: Trace>(
     (policy, egress): (&Policy, Egress),
     packet: &Packet,
 ) -> Step {
+    match check_received::<T>(state, tables, (policy, egress), packet) {
+        Outcome::Allow => Continue(()),
+        Outcome::Drop | Outcome::Reject => Break(Verdict::Drop(drops::DENIED)),
+    }
+}
+
+/// Like [`deliver`], and answers a rejected packet. That needs a port with one network.
+#[cold]
+#[inline(never)]
+pub(crate) fn deliver_or_reject<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    (policy, egress): (&Policy, Egress),
+    packet: &mut Packet,
+) -> Step {
+    match check_received::<T>(state, tables, (policy, egress), packet) {
+        Outcome::Allow => Continue(()),
+        Outcome::Drop => Break(Verdict::Drop(drops::DENIED)),
+        Outcome::Reject => Break(reject::reject_received::<T>(state, tables, egress, packet)),
+    }
+}
+
+#[inline(always)]
+fn check_received<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    (policy, egress): (&Policy, Egress),
+    packet: &Packet,
+) -> Outcome {
     // ACLs do not apply to packets from heddle's host stack, or to replies that the switch
     // generates by rewriting a request.
     let is_from_heddle =
@@ -77,7 +127,7 @@ pub fn deliver<T: Trace>(
         Some(acls) if !is_from_heddle => {
             check_packet::<T>(state, acls, egress.port, Direction::Received, packet)
         }
-        _ => Continue(()),
+        _ => Outcome::Allow,
     }
 }
 
@@ -137,21 +187,28 @@ pub(crate) fn count_offloaded(
     }
 }
 
-/// Passes a packet that belongs to an allowed flow or starts one, and drops any other.
+/// Passes a packet that belongs to an allowed flow or starts one, and denies any other.
 fn check_packet<T: Trace>(
     state: &mut WorkerState,
     acls: Acls<'_>,
     port: PortId,
     direction: Direction,
     packet: &Packet,
-) -> Step {
+) -> Outcome {
     let is_permitted = match FlowKind::of(packet) {
+        FlowKind::Flow { protocol: protocol::UDP, ends, .. }
+            if lookup::is_pending(state, acls, direction, &ends, packet) =>
+        {
+            true
+        }
         FlowKind::Flow { protocol, ends, flags } => {
             let mut headers = Tuple { port, direction, protocol, ends, client: None };
             let may_name_client =
                 direction == Direction::Received && ProxyOption::may_be_in(packet);
-            (!may_name_client || proxied::identify(state, acls.tables, &mut headers, packet))
-                && track_flow::<T>(state, acls, &headers, flags, packet.data().len() as u64)
+            if may_name_client && !proxied::identify(state, acls.tables, &mut headers, packet) {
+                return Outcome::Drop;
+            }
+            return track_flow::<T>(state, acls, &headers, flags, packet.data().len() as u64);
         }
         _ if acls.mode() != Mode::Enforce => true,
         FlowKind::LinkControl if acls.is_strict() && leaves_link(acls.tables, port, packet) => {
@@ -168,7 +225,7 @@ fn check_packet<T: Trace>(
             is_tracked_allowed::<T>(state, acls, &quoted)
         }
     };
-    if is_permitted { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
+    Outcome::allow_if(is_permitted)
 }
 
 /// Whether the gateway would route an IPv6 packet out of the network of the endpoint at `port`.
@@ -182,12 +239,16 @@ fn leaves_link(tables: &Tables, port: PortId, packet: &Packet) -> bool {
         && routes.is_some_and(|routes| routes.subnet(address.into()).is_none())
 }
 
-/// Whether a packet belongs to a tracked flow that the current rules allow.
+/// Whether a quoted packet belongs to a tracked flow that the current rules allow, or have just
+/// rejected.
 fn is_tracked_allowed<T: Trace>(state: &mut WorkerState, acls: Acls<'_>, packet: &Tuple) -> bool {
     let Some((entry, is_original)) = find_flow(state, packet.port, packet.protocol, &packet.ends)
     else {
         return false;
     };
+    if entry.connection.station == REJECTED && packet.direction == Direction::Received {
+        return entry.end();
+    }
     let client = proxied::client_of(&entry.connection);
     let opening = Tuple { client, ..packet.first_of_flow(is_original) };
     let stamp = entry.connection.station;
@@ -195,7 +256,7 @@ fn is_tracked_allowed<T: Trace>(state: &mut WorkerState, acls: Acls<'_>, packet:
         || acls.judge_flow::<T>(state, &opening, Some(stamp)).allows
 }
 
-/// Whether a packet belongs to an allowed flow or starts one. Updates the flow's entry.
+/// Allows a packet that belongs to an allowed flow or starts one. Updates the flow's entry.
 #[inline(always)]
 fn track_flow<T: Trace>(
     state: &mut WorkerState,
@@ -203,7 +264,7 @@ fn track_flow<T: Trace>(
     packet: &Tuple,
     flags: u8,
     bytes: u64,
-) -> bool {
+) -> Outcome {
     let Tuple { port, direction, protocol, ends, .. } = *packet;
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let bytes = if probe::is_probing() { 0 } else { bytes };
@@ -219,11 +280,20 @@ fn track_flow<T: Trace>(
             entry.update(Event::of(flags, is_original), state.tick);
             state.flows.add_bytes(entry.meter(), direction == Direction::Received, bytes);
             state.trace::<T>(|| TraceEvent::Followed);
-            return true;
+            return Outcome::Allow;
         }
         // Flow offload's synthetic packets must not create a conntrack entry or increment a rule's
         // hit counter.
-        entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => return false,
+        entry if probe::is_inspecting() || probe::is_probing() && entry.is_none() => {
+            return Outcome::Drop;
+        }
+        Some((entry, _))
+            if entry.connection.station == REJECTED
+                && direction == Direction::Sent
+                && flags & tcp::RST != 0 =>
+        {
+            return Outcome::allow_if(entry.end());
+        }
         // A connection that is older than the rules waits for its initiator's next segment, if that
         // may name a proxy's client.
         Some((entry, false))
@@ -232,7 +302,7 @@ fn track_flow<T: Trace>(
                 && !is_syn
                 && proxied::may_be_proxied(acls.tables, port, ends.destination.address) =>
         {
-            return true;
+            return Outcome::Allow;
         }
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied
         // flow stays tracked, so that a reply is not taken for a new flow.
@@ -254,7 +324,9 @@ fn track_flow<T: Trace>(
     let judgement = acls.judge_flow::<T>(state, &opening, earlier_stamp);
     if !judgement.allows && acls.mode() == Mode::Enforce {
         acls.log(state, &opening, judgement, None, false);
-        return false;
+        let is_first = is_original && (is_syn || protocol != protocol::TCP);
+        let rejects = acls.rejects(judgement, is_first && direction == Direction::Sent);
+        return if rejects { Outcome::Reject } else { Outcome::Drop };
     }
     store_flow(
         state,
@@ -274,7 +346,7 @@ fn track_flow<T: Trace>(
             state.flows.add_bytes(meter, direction == Direction::Received, bytes);
         }
     }
-    true
+    Outcome::Allow
 }
 
 /// Tracks the flow of a packet that has passed the rules. `opening` is the flow's first packet.

@@ -132,6 +132,11 @@ impl Fragments {
         self.retry_at
     }
 
+    /// Makes the worker process its deferred packets at once.
+    pub(crate) const fn retry_now(&mut self) {
+        self.retry_at = Nanos(0);
+    }
+
     /// Postpones the next retry by a full timeout before held fragments are retried. Fragments that
     /// must keep waiting bring it forward.
     pub(crate) fn begin_retry(&mut self, now: Nanos) {

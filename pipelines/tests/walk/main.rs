@@ -19,6 +19,8 @@ mod multicast;
 mod offload;
 mod overlay;
 mod policy;
+mod policy_answers;
+mod policy_lookups;
 mod prelude;
 mod published;
 mod published_via_kernel;

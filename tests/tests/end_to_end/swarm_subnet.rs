@@ -95,7 +95,7 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
 
     let set_routing = |value: &str| {
         host.run(&format!(
-            "sed -i 's/^route_swarm_subnets.*/{value}/' /etc/heddle/heddle.toml && heddle reload"
+            "sed -i '/^defaults\\|^route_swarm_subnets/d; s/^swarm_setup.*/&\\n{value}/' /etc/heddle/heddle.toml && heddle reload"
         ));
     };
     set_routing("route_swarm_subnets = true");

@@ -14,6 +14,7 @@
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
+//! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network |
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::HostId;
 use crate::ipam::allocator::AllocRequest;
 
 /// This build's protocol version. It interoperates with all earlier ones.
-pub const VERSION: u32 = if cfg!(feature = "next") { 4 } else { 3 };
+pub const VERSION: u32 = if cfg!(feature = "next") { 5 } else { 4 };
 
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
@@ -32,6 +33,10 @@ pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 /// The version since which hosts know the network keys of [`has_version_3_keys`]. An older host
 /// cannot join a network that has one.
 pub const NETWORK_KEYS_VERSION: u32 = 3;
+
+/// The version since which hosts parse all forms of access rules. An older host would keep a
+/// network's previous rules.
+const RULE_SYNTAX_VERSION: u32 = 4;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
@@ -52,23 +57,25 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
         RaftOperation::Change(change) => min_version_for_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
-        RaftOperation::Renew(_) => 4,
+        RaftOperation::Renew(_) => 5,
     }
 }
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so
 /// that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
-    if sets_version_3_keys(op) {
-        return NETWORK_KEYS_VERSION;
-    }
     if let Some(change) = CatalogChange::from_request(op) {
-        return change.min_version();
+        return match &change {
+            CatalogChange::UpdateNetwork { settings, .. } => {
+                change.min_version().max(min_version_for_network(settings))
+            }
+            _ => change.min_version(),
+        };
     }
     match op {
+        AllocRequest::CreateNetwork { settings, .. } => min_version_for_network(settings),
         AllocRequest::Review
         | AllocRequest::Attend { .. }
-        | AllocRequest::CreateNetwork { .. }
         | AllocRequest::RemoveNetwork { .. }
         | AllocRequest::Lease { .. }
         | AllocRequest::Claim { .. }
@@ -78,11 +85,15 @@ fn min_version_for_op(op: &AllocRequest) -> u32 {
     }
 }
 
-fn sets_version_3_keys(op: &AllocRequest) -> bool {
-    match (CatalogChange::from_request(op), op) {
-        (Some(CatalogChange::UpdateNetwork { settings, .. }), _) => has_version_3_keys(&settings),
-        (None, AllocRequest::CreateNetwork { settings, .. }) => has_version_3_keys(settings),
-        _ => false,
+/// The protocol version that a host needs for a network's settings, as JSON text.
+pub fn min_version_for_network(settings: &str) -> u32 {
+    let values: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
+    if config::policy::has_extended_syntax(&values["acl"]) {
+        RULE_SYNTAX_VERSION
+    } else if has_version_3_keys(settings) {
+        NETWORK_KEYS_VERSION
+    } else {
+        1
     }
 }
 
@@ -136,7 +147,7 @@ mod tests {
     use serde::de::DeserializeOwned;
     use serde_json::Value;
 
-    use super::{VERSION, version_to_report};
+    use super::{VERSION, min_version_for_network, version_to_report};
     use crate::ipam::allocator::Usage;
     use crate::ipam::grants::HeldGrants;
     use crate::node::credentials::NodeCredentials;
@@ -185,6 +196,13 @@ mod tests {
         assert_eq!([report(1, 1), report(2, 1), report(1, 2), report(2, 2)], [2, 2, 2, 3]);
         assert_eq!(report(3, 1), 3, "an old worker does not lower the version of its manager");
         assert_eq!(report(VERSION + 1, VERSION), VERSION, "a downgrade is reported");
+    }
+
+    #[test]
+    fn a_network_needs_the_version_of_its_newest_setting() {
+        let settings =
+            [r#"{"acl":"deny any"}"#, r#"{"peers":[]}"#, r#"{"peers":[],"acl":["reject"]}"#];
+        assert_eq!(settings.map(min_version_for_network), [1, 3, 4]);
     }
 
     #[test]

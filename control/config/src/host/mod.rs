@@ -1,12 +1,14 @@
 //! The `[host]` table: process-wide settings.
 
 pub(crate) mod cluster;
+pub(crate) mod defaults;
 pub(crate) mod outside;
 pub(crate) mod seed;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use self::defaults::VersionedKeys;
 use crate::document::values::{self, AUTO, BOOLEAN, NAME, PATH, SIZE, SOCKET_ADDRESS, ValueError};
 use crate::document::{Fields, Format, Node, Value, choice, keys, list};
 use crate::schema::shape::Shape;
@@ -104,16 +106,21 @@ keys! {
     /// Install the plugin heddle:swarm in that engine, and [form the
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
+    /// The version whose [defaults](upgrading.md#new-defaults) apply. `heddle setup` writes "0.5",
+    /// which reverses those of the next four keys.
+    defaults: bool = defaults::FORMAT, default: "0.4";
     /// Let the containers of the driver `heddle` [resolve the names of other
-    /// hosts](docker.md#dns-and-services) without `--dns`. `heddle setup` writes true.
+    /// hosts](docker.md#dns-and-services) without `--dns`.
     cluster_dns: bool = BOOLEAN, default: false;
-    /// Route the subnets that a swarm chose, as all others. With false, which `heddle setup`
-    /// writes, the host [keeps its own routes](egress-nat.md#subnets-that-a-swarm-chose) to those
-    /// addresses.
+    /// Route the subnets that a swarm chose, as all others. With false, the host [keeps its own
+    /// routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
     route_swarm_subnets: bool = BOOLEAN, default: true;
     /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
-    /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes true.
+    /// policy](firewalls.md#iptables-docker-and-ufw).
     last_drop_is_policy: bool = BOOLEAN, default: false;
+    /// [Reject](policy.md#rejecting) an outgoing connection that no access rule matches, or only
+    /// `deny any`, so that it fails at once.
+    reject_outgoing: bool = BOOLEAN, default: false;
     /// Let a worker poll for up to 0.2 ms after a packet before it sleeps, which saves wake-ups and
     /// costs CPU time.
     busy_poll: bool = BOOLEAN, default: true;
@@ -188,10 +195,8 @@ impl Host {
         if host.swarm_setup && !fields.has("swarm") {
             fields.forbid(&["swarm_setup"], "without `swarm`", "with `swarm`, the engine's socket");
         }
-        // This only validates the key: `ConfigFile` has its value.
-        Self::read_route_swarm_subnets(fields);
-        Self::read_last_drop_is_policy(fields);
-        Self::read_cluster_dns(fields);
+        // This only validates the keys: `ConfigFile` has their values.
+        VersionedKeys::read(fields);
         Self::read_busy_poll(fields);
         host
     }
@@ -203,20 +208,8 @@ impl Host {
         self.memory = Size(quarter.max(MEMORY_FLOOR.0).min(self.memory.0));
     }
 
-    pub(crate) fn read_cluster_dns(fields: &mut Fields<'_>) -> bool {
-        fields.get(HostKeys::cluster_dns)
-    }
-
-    pub(crate) fn read_route_swarm_subnets(fields: &mut Fields<'_>) -> bool {
-        fields.get(HostKeys::route_swarm_subnets)
-    }
-
     pub(crate) fn read_busy_poll(fields: &mut Fields<'_>) -> bool {
         fields.get(HostKeys::busy_poll)
-    }
-
-    pub(crate) fn read_last_drop_is_policy(fields: &mut Fields<'_>) -> bool {
-        fields.get(HostKeys::last_drop_is_policy)
     }
 }
 

@@ -128,6 +128,15 @@ impl Policy {
     }
 }
 
+/// Whether the value of a key `acl` has a form that versions before 0.5.0 refuse.
+pub fn has_extended_syntax(acl: &Value) -> bool {
+    match acl {
+        Value::String(text) => statement::has_extended_syntax(text),
+        Value::Array(entries) => entries.iter().any(has_extended_syntax),
+        _ => false,
+    }
+}
+
 fn read_rules(
     fields: &mut Fields<'_>,
     key: Key<Vec<Statement>>,
@@ -195,7 +204,7 @@ pub(crate) const RULES: Format<Vec<Statement>> = Format::new(
     Shape::text(
         "an access rule",
         "deny tcp to any port 25",
-        "^([\\s;]|#[^\\n]*\\n)*([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])([\\s;][\\s\\S]*)?$",
+        "^([\\s;]|#[^\\n]*\\n)*([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy]|[Rr][Ee][Jj][Ee][Cc][Tt])([\\s;][\\s\\S]*)?$",
     ),
     |node| {
         let expected = "a rule such as \"deny tcp to any port 25\"";

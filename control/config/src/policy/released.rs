@@ -41,7 +41,7 @@ pub enum RuleTarget {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BadRule {
-    #[error("a rule must begin with `allow` or `deny`, not `{0}`")]
+    #[error("a rule must begin with `allow`, `deny` or `reject`, not `{0}`")]
     Verdict(String),
     #[error("`{0}` is neither a protocol nor `from`, `to` or `port`")]
     Word(String),
@@ -93,6 +93,7 @@ impl From<&Rule> for AccessRule {
     fn from(rule: &Rule) -> Self {
         Self {
             allows: rule.allows,
+            rejects: false,
             direction: None,
             protocol: rule.protocol,
             from: rule.from.as_ref().map(Subject::from),
@@ -121,6 +122,9 @@ impl FromStr for Rule {
             RuleError::Subject(word, _) | RuleError::Url { url: word, .. } => BadRule::Who(word),
             RuleError::TooMany(_) => BadRule::Word(text.to_owned()),
         })?;
+        if rule.rejects {
+            return Err(BadRule::Word("reject".to_owned()));
+        }
         if let Some(direction) = rule.direction {
             return Err(BadRule::Word(direction.word().to_owned()));
         }

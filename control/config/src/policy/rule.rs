@@ -18,6 +18,8 @@ use super::subject::Subject;
 pub struct AccessRule {
     /// Whether matching flows are allowed.
     pub allows: bool,
+    /// Whether the sender of a denied packet gets a TCP reset or an ICMP error.
+    pub rejects: bool,
     /// `in` or `out`.
     pub direction: Option<Direction>,
     /// The IP protocol. ICMP includes ICMPv6.
@@ -92,8 +94,8 @@ pub fn protocol_word(number: u8) -> String {
 }
 
 impl AccessRule {
-    /// Parses at least one rule. A further one begins after a semicolon, or with a line's `allow`
-    /// or `deny`. A rule with lists yields one for each combination.
+    /// Parses at least one rule. A further one begins after a semicolon, or with a line's
+    /// verdict. A rule with lists yields one for each combination.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, RuleError> {
         let statements = Statement::parse_list(text)?;
         if statements.iter().map(Statement::rule_count).fold(0, usize::saturating_add) > MAX_RULES {
@@ -115,7 +117,12 @@ impl AccessRule {
 
     /// Whether version 0.3.0 could express it.
     pub(super) fn is_basic(&self) -> bool {
-        self.direction.is_none() && self.subjects().all(Subject::is_basic)
+        !self.rejects && self.direction.is_none() && self.subjects().all(Subject::is_basic)
+    }
+
+    /// Whether it matches every flow, as `deny any` does.
+    pub const fn is_unconditional(&self) -> bool {
+        matches!(self, Self { direction: None, protocol: None, from: None, to: None, .. })
     }
 
     /// Its source and its destination, as far as it has them.
@@ -141,7 +148,8 @@ impl FromStr for AccessRule {
 /// Formats the rule in canonical form, which parses back to the same rule.
 impl fmt::Display for AccessRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.allows { "allow" } else { "deny" })?;
+        let denial = if self.rejects { "reject" } else { "deny" };
+        f.write_str(if self.allows { "allow" } else { denial })?;
         if let Some(direction) = self.direction {
             write!(f, " {}", direction.word())?;
         }

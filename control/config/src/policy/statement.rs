@@ -21,12 +21,19 @@ const COMMA: &str = ",";
 /// One or more rules. An empty list matches everything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Statement {
-    allows: bool,
+    verdict: Verdict,
     direction: Option<Direction>,
     protocols: Vec<u8>,
     sources: Vec<Subject>,
     destinations: Vec<Destination>,
     ports: Vec<Ports>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Allow,
+    Deny,
+    Reject,
 }
 
 /// A subject after `to`, with the ports of the form `db:5432`.
@@ -38,19 +45,9 @@ struct Destination {
 
 impl Statement {
     /// Parses at least one statement. A further one begins after a semicolon, or with a line's
-    /// `allow` or `deny`.
+    /// verdict.
     pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, RuleError> {
-        let code = Vec::from_iter(text.lines().map(without_comment)).join("\n");
-        let mut statements: Vec<String> = Vec::new();
-        for part in code.split(';') {
-            for (index, line) in part.trim().lines().enumerate() {
-                let has_verdict = line.split_whitespace().next().and_then(verdict).is_some();
-                match statements.last_mut() {
-                    Some(statement) if index > 0 && !has_verdict => statement.extend([" ", line]),
-                    _ => statements.push(line.to_owned()),
-                }
-            }
-        }
+        let statements = split_statements(text);
         if statements.is_empty() {
             return Err(BadRule::Verdict(text.trim().to_owned()).into());
         }
@@ -61,7 +58,7 @@ impl Statement {
         let mut tokens = tokenise(text);
         let first = tokens.next().unwrap_or_default();
         let mut statement = Self {
-            allows: verdict(first).ok_or_else(|| BadRule::Verdict(first.to_owned()))?,
+            verdict: verdict(first).ok_or_else(|| BadRule::Verdict(first.to_owned()))?,
             direction: tokens.peek().and_then(|word| Direction::parse(word)),
             protocols: Vec::new(),
             sources: Vec::new(),
@@ -99,7 +96,8 @@ impl Statement {
                 let own_ports = destination.map(|found| &found.ports).filter(|own| !own.is_empty());
                 for ports in each_or_none(own_ports.unwrap_or(&self.ports)) {
                     rules.extend(each_or_none(self.protocols()).map(|protocol| AccessRule {
-                        allows: self.allows,
+                        allows: self.verdict == Verdict::Allow,
+                        rejects: self.verdict == Verdict::Reject,
                         direction: self.direction,
                         protocol: protocol.copied(),
                         from: from.cloned(),
@@ -182,6 +180,39 @@ impl Statement {
     }
 }
 
+/// Whether valid rules have a form that versions before 0.5.0 refuse.
+pub(super) fn has_extended_syntax(text: &str) -> bool {
+    let is_extended = |words: &String| {
+        let has_all =
+            words.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("all"));
+        Statement::parse(words).is_ok_and(|statement| {
+            has_all
+                || statement.verdict == Verdict::Reject
+                || statement.direction.is_some()
+                || statement.rule_count() > 1
+                || statement.destinations.iter().any(|found| !found.ports.is_empty())
+        })
+    };
+    text.lines().any(|line| without_comment(line) != line)
+        || split_statements(text).iter().any(is_extended)
+}
+
+fn split_statements(text: &str) -> Vec<String> {
+    let code = Vec::from_iter(text.lines().map(without_comment)).join("\n");
+    let mut statements: Vec<String> = Vec::new();
+    for part in code.split(';') {
+        for (index, line) in part.trim().lines().enumerate() {
+            match statements.last_mut() {
+                Some(statement) if index > 0 && continues(statement, line) => {
+                    statement.extend([" ", line]);
+                }
+                _ => statements.push(line.to_owned()),
+            }
+        }
+    }
+    statements
+}
+
 /// A comment begins with a word's `#`. A label may have one further on.
 fn without_comment(line: &str) -> &str {
     let begins_word = |index: &usize| {
@@ -223,10 +254,21 @@ fn take_list<'t>(
     Ok(items)
 }
 
-fn verdict(word: &str) -> Option<bool> {
+/// Whether a line belongs to the statement before it. After `from` or `to`, `reject` is a name, as
+/// in versions before 0.5.0.
+fn continues(statement: &str, line: &str) -> bool {
+    match line.split_whitespace().next().and_then(verdict) {
+        Some(Verdict::Allow | Verdict::Deny) => false,
+        Some(Verdict::Reject) => statement.split_whitespace().last().and_then(keyword).is_some(),
+        None => true,
+    }
+}
+
+fn verdict(word: &str) -> Option<Verdict> {
     match &*word.to_ascii_lowercase() {
-        "allow" => Some(true),
-        "deny" => Some(false),
+        "allow" => Some(Verdict::Allow),
+        "deny" => Some(Verdict::Deny),
+        "reject" => Some(Verdict::Reject),
         _ => None,
     }
 }

@@ -152,3 +152,37 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn reject_is_a_verdict_unless_a_rule_lacks_its_subject() {
+    let canonical = |text| {
+        let rules = AccessRule::parse_list(text).unwrap();
+        Vec::from_iter(rules.iter().map(|rule| (rule.allows, rule.to_string())))
+    };
+    let expected = [(true, "allow tcp".to_owned()), (false, "reject out any".to_owned())];
+    assert_eq!(canonical("allow tcp\nREJECT out"), expected);
+    assert_eq!(canonical("allow tcp to\nreject"), [(true, "allow tcp to reject".to_owned())]);
+    assert!("reject any".parse::<Rule>().is_err());
+}
+
+#[test]
+fn the_forms_that_earlier_versions_refuse_are_recognised() {
+    let is_extended = |text: &str| has_extended_syntax(&serde_json::json!(["allow any", text]));
+    for text in [
+        "reject any",
+        "deny all",
+        "allow in tcp",
+        "allow tcp # web",
+        "allow tcp, udp",
+        "allow tcp port 80 443",
+        "allow to db port 53",
+        "allow udp; allow tcp to db:5432",
+    ] {
+        assert!(is_extended(text), "{text}");
+    }
+    for text in
+        ["deny any to all", "allow tcp to label:a=#1 port 80-89\ndeny", "allow to fd00::1:80"]
+    {
+        assert!(!is_extended(text), "{text}");
+    }
+}

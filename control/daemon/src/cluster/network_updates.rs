@@ -4,7 +4,7 @@
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::state::catalog::CatalogChange;
 use cluster::state::permissions::FixedKeys;
-use cluster::state::version::{NETWORK_KEYS_VERSION, has_version_3_keys};
+use cluster::state::version::min_version_for_network;
 use model::Stored;
 use serde_json::Value;
 
@@ -34,7 +34,7 @@ impl ClusterState {
         }
         let settings = new_body.to_string();
         let expected = shared.catalog_revision(kind, name);
-        if has_version_3_keys(&settings) && !shared.has_protocol(NETWORK_KEYS_VERSION) {
+        if !shared.has_protocol(min_version_for_network(&settings)) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         local.check_plan(self, kind, name, Stored::Network(new_body))?;

@@ -1,6 +1,7 @@
 //! What is made of the connection log: its lines for a terminal, suggested rules, and a map.
 
 mod map;
+mod repeats;
 mod suggest;
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,11 @@ use serde::{Deserialize, Serialize};
 use switch::access::log::{Connection, PartyKind, Relation, Verdict};
 
 pub use map::page;
-pub use suggest::{SuggestError, compose_override};
+pub use repeats::Folder;
+pub use suggest::{
+    DeployedNetwork, Deployment, ExistingRules, SuggestError, Suggestion, compose_override,
+    only_project, suggest,
+};
 
 /// A line of `/v1/observe`.
 #[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]

@@ -43,7 +43,7 @@ fn suggested_rules_allow_what_has_passed_and_nothing_else() {
     let file = compose_override(&endpoints, false).unwrap();
     let lines = file
         .lines()
-        .skip(2)
+        .skip(3)
         .map(str::trim)
         .filter(|line| !["networks:", "default:", "driver_opts:"].contains(line));
     let expected = [
@@ -70,7 +70,7 @@ fn names_stay_text() {
     let rows = [hostile, "*", "*.org"].map(|name| (domain(name, "@internet"), 443, "allowed"));
     let endpoints = [endpoint(hostile, true, &rows)];
     let file = compose_override(&endpoints, false).unwrap();
-    assert!(file.contains("acl: deny any") && file.lines().count() == 11, "{file}");
+    assert!(file.contains("acl: deny any") && file.lines().count() == 12, "{file}");
     assert!(file.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~')), "{file}");
     assert!(!page(&endpoints).contains("<img"));
     assert!(!columns([hostile; 8]).contains(char::is_control));
@@ -84,4 +84,109 @@ fn the_map_shows_a_connection_that_either_end_has_denied_as_denied() {
     ];
     let page = page(&endpoints);
     assert!(page.contains(">allowed: 0<") && page.contains(">denied: 1<"), "{page}");
+}
+
+fn lookup(name: &str, verdict: &str) -> Value {
+    json!({
+        "is_outgoing": true, "from": container("api"), "to": { "kind": "domain", "name": name },
+        "protocol": "dns", "domains": [name], "verdict": verdict,
+    })
+}
+
+/// The services `api` and `db` in the project's network, where `api` has these rules.
+fn deployment(rules: &str) -> Deployment {
+    let network = || "shop_default".to_owned();
+    let services = ["api", "db"].map(|name| (name.to_owned(), [network()].into()));
+    let facts = DeployedNetwork {
+        key: Some("back".into()),
+        driver: Some("heddle".into()),
+        rules: Vec::new(),
+    };
+    let rules = config::policy::AccessRule::parse_list(rules).ok();
+    let rules = rules
+        .map(|rules| (("api".to_owned(), network()), ExistingRules { rules, filters_dns: None }));
+    Deployment {
+        services: Some(services.into()),
+        networks: [(network(), facts)].into(),
+        rules: rules.into_iter().collect(),
+    }
+}
+
+fn suggested_lines(endpoints: &[EndpointSummary], rules: &str) -> String {
+    let text = suggest(endpoints, &deployment(rules), false).unwrap().text;
+    Vec::from_iter(text.lines().map(str::trim)).join("|")
+}
+
+#[test]
+fn a_suggestion_keeps_lookups_and_offers_a_wildcard() {
+    let rows = ["a", "b.c", "d"]
+        .map(|label| (domain(&format!("{label}.cdn.example.org"), "@internet"), 443, "allowed"));
+    let mut api = endpoint("api", true, &rows);
+    for name in ["_sip._tcp.example.net", "a.cdn.example.org", "1.2.0.192.in-addr.arpa"] {
+        let mut row = api.rows[0].clone();
+        row.relation = serde_json::from_value(lookup(name, "allowed")).unwrap();
+        api.rows.push(row);
+    }
+    let text = suggested_lines(&[api], "");
+    let lookups = "allow udp to domain:*.in-addr.arpa port 53|allow udp to domain:_sip._tcp.example.net port 53|allow tcp";
+    assert!(text.contains(lookups) && text.matches("udp").count() == 2, "{text}");
+    assert!(
+        text.contains("# domain:*.cdn.example.org would") && !text.contains("*.example.org"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_network_is_closed_only_if_every_service_gets_rules() {
+    let api = || endpoint("api", true, &[]);
+    let text = suggested_lines(&[api()], "");
+    assert!(text.contains("Service \"db\" was not observed"), "{text}");
+    assert!(text.ends_with("|networks:|back:|driver: heddle"), "{text}");
+    let text =
+        suggested_lines(&[api(), endpoint("db", true, &[]), endpoint("removed", true, &[])], "");
+    assert!(text.ends_with("driver: heddle|driver_opts:|acl: deny any"), "{text}");
+    assert!(!text.contains("removed"), "{text}");
+}
+
+#[test]
+fn a_suggestion_adds_to_the_existing_rules_and_turns_no_dns_filter_on() {
+    let rows =
+        [(container("db"), 5432, "allowed"), (domain("nas.lan", "@private"), 445, "would-deny")];
+    let text = suggested_lines(
+        &[endpoint("api", true, &rows)],
+        "allow tcp to db; allow to @internet; deny any",
+    );
+    let expected = "allow tcp to db|allow any to @internet|allow tcp to domain:nas.lan@private port 445|deny any|dns_filter: \"false\"";
+    assert!(text.contains(expected), "{text}");
+    let text = suggested_lines(&[endpoint("db", true, &[])], "allow tcp to db");
+    assert!(
+        text.contains("api:|networks:|back:|driver_opts:|acl: ||allow tcp to db|db:"),
+        "{text}"
+    );
+}
+
+#[test]
+fn repeats_and_search_domains_are_folded() {
+    let line = |name: &str, seconds: u64| {
+        let mut entry = lookup(name, "denied");
+        let at =
+            json!({ "endpoint": "api", "network": "shop_default", "container": container("api") });
+        let rest = json!({ "time_ms": seconds * 1000, "at": at, "is_open": false, "request_bytes": 0, "reply_bytes": 0 });
+        entry.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
+        serde_json::from_value::<LogLine>(entry).unwrap()
+    };
+    let names_and_counts = |text: String| {
+        let lines = text.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+        Vec::from_iter(lines.map(|words| [&words[4..5], &words[11..]].concat().join(" ")))
+    };
+    let mut folder = Folder::new("nameserver ::1\nsearch corp.example Lan.\n");
+    let batch =
+        vec![line("a.org.lan", 0), line("a.org", 0), line("a.org.b.org", 0), line("nas.lan", 0)];
+    assert_eq!(
+        names_and_counts(folder.format(batch)),
+        ["a.org (2 times)", "a.org.b.org", "nas.lan"]
+    );
+    assert_eq!(folder.format(vec![line("a.org.corp.example", 1), line("nas.lan", 2)]), "");
+    assert_eq!(names_and_counts(folder.format(vec![line("a.org", 40)])), ["a.org (2 times)"]);
+    assert_eq!(names_and_counts(folder.finish()), ["nas.lan"]);
 }

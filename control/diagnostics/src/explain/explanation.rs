@@ -60,7 +60,7 @@ impl Explanation {
         let FrameTrace { events, drop_reason, reply_events } = trace;
         let counted_drop = drop_reason.map(Dropped::from);
         let mut drops: Vec<Dropped> =
-            events.iter().filter_map(drop_explanation).chain(counted_drop).collect();
+            without_rejections(events).filter_map(drop_explanation).chain(counted_drop).collect();
         let mut seen_reasons = HashSet::new();
         drops.retain(|drop| seen_reasons.insert(drop.reason.clone()));
         let verdict = trace.verdict();
@@ -136,11 +136,28 @@ impl Explanation {
     }
 }
 
+/// The events, with a drop in place of each answer to a packet that a rule rejects.
+fn without_rejections(events: &[TraceEvent]) -> impl Iterator<Item = &TraceEvent> {
+    const DENIED: &TraceEvent = &TraceEvent::Decided(Verdict::Drop(drops::DENIED));
+    let is_answer = |event: &TraceEvent| {
+        matches!(event, TraceEvent::Reset | TraceEvent::Returned(IcmpCause::NoPort))
+    };
+    events.iter().enumerate().filter_map(move |(index, event)| {
+        let is_denied =
+            matches!(events[..index].last(), Some(TraceEvent::Ruled { allows: false, .. }));
+        match events.get(index + 1) {
+            _ if !is_denied || !is_answer(event) => Some(event),
+            Some(TraceEvent::Refused(..)) => None,
+            _ => Some(DENIED),
+        }
+    })
+}
+
 fn drop_explanation(event: &TraceEvent) -> Option<Dropped> {
     let new_drop = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
         TraceEvent::Decided(Verdict::Drop(drops::DENIED)) => Some(Dropped::denied("to", "client")),
-        TraceEvent::Refused(_, Verdict::Drop(drops::DENIED)) => {
+        TraceEvent::Refused(_, Verdict::Drop(drops::DENIED) | Verdict::Handoff(_)) => {
             Some(Dropped::denied("from", "server"))
         }
         TraceEvent::Decided(Verdict::Drop(reason))

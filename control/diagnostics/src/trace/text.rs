@@ -125,6 +125,9 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  encrypt  esp {spi}, sequence {number}")
             }
             TraceEvent::Emitted(egress) => write!(f, "  emit     on {}", names.port(egress.port)),
+            TraceEvent::Refused(egress, Verdict::Handoff(_)) => {
+                write!(f, "  emit     not on {}: rejected", names.port(egress.port))
+            }
             TraceEvent::Refused(egress, verdict) => {
                 write!(f, "  emit     not on {}: ", names.port(egress.port))?;
                 self.fmt_verdict(f, verdict)

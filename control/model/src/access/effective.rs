@@ -1,8 +1,10 @@
 //! An endpoint's policy together with its network's.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use config::policy::{AccessRule, Domain, Policy, Scope, Subject};
+use config::policy::{AccessRule, Direction, Domain, Policy, Scope, Subject};
+use dataplane::wire::protocol;
 
 /// All rules and settings that apply to one endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,6 +78,17 @@ impl EffectivePolicy {
         let mut rules =
             self.domains().filter(|(domain, _)| domain.matches(name)).map(|(_, rule)| rule);
         rules.find(|rule| rule.allows || denies_all(rule))
+    }
+
+    /// Whether the first rule for DNS with a server's own address denies it.
+    pub fn denies_name_server(&self, server: IpAddr) -> bool {
+        let names_server = |rule: &&AccessRule| {
+            rule.to == Some(Subject::Prefix(server.into()))
+                && rule.direction != Some(Direction::In)
+                && rule.protocol.is_none_or(|number| number == protocol::UDP)
+                && rule.ports.as_ref().is_none_or(|ports| ports.contains(&53))
+        };
+        self.rules().find(names_server).is_some_and(|rule| !rule.allows)
     }
 
     fn parts(&self) -> impl Iterator<Item = &Policy> {

@@ -53,6 +53,26 @@ pub struct Response {
     pub additionals: Vec<Record>,
 }
 
+/// The flags of a response that describe the server that has sent it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ServerFlags {
+    authoritative: bool,
+    recursion_available: bool,
+    authentic_data: bool,
+}
+
+impl ServerFlags {
+    /// Reads them from a message's header (RFC 1035, 4.1.1; RFC 4035, 3.2.3).
+    pub(super) fn of(message: &[u8]) -> Option<Self> {
+        let [_, _, high, low] = *message.first_chunk()?;
+        Some(Self {
+            authoritative: high & 0x04 != 0,
+            recursion_available: low & 0x80 != 0,
+            authentic_data: low & 0x20 != 0,
+        })
+    }
+}
+
 /// Why a message is not a query that can be processed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InvalidQuery {
@@ -123,6 +143,11 @@ impl Request {
         self.metadata.checking_disabled
     }
 
+    /// The AD (authentic data) flag, which asks for that of the response (RFC 6840, 5.7).
+    pub(super) fn wants_authentic_data(&self) -> bool {
+        self.metadata.authentic_data
+    }
+
     /// Encodes a query that parses as this one.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let mut message = Message::new(self.metadata.id, MessageType::Query, OpCode::Query);
@@ -147,16 +172,22 @@ impl Request {
     /// Encodes the response. If records do not fit, it sets TC, so that the client retries over
     /// TCP.
     pub fn respond(&self, response: Response) -> Vec<u8> {
+        self.respond_with(&response, None)
+    }
+
+    /// Like [`Self::respond`], with the flags of another server if its response is relayed.
+    pub(super) fn respond_with(&self, response: &Response, flags: Option<ServerFlags>) -> Vec<u8> {
         let mut message = Message::response(self.metadata.id, OpCode::Query);
         let metadata = &mut message.metadata;
-        metadata.authoritative = response.is_own;
-        metadata.recursion_available = true;
+        metadata.authoritative = flags.map_or(response.is_own, |flags| flags.authoritative);
+        metadata.recursion_available = flags.is_none_or(|flags| flags.recursion_available);
+        metadata.authentic_data = flags.is_some_and(|flags| flags.authentic_data);
         (metadata.response_code, metadata.checking_disabled) =
             (response.code, self.metadata.checking_disabled);
         metadata.recursion_desired = self.metadata.recursion_desired;
         message.add_query(self.question.clone());
         message.edns = self.dnssec_ok.map(edns_record);
-        self.encode_records(&message, &response).unwrap_or_else(|| error_response(message.metadata))
+        self.encode_records(&message, response).unwrap_or_else(|| error_response(message.metadata))
     }
 
     /// Encodes `empty_message` with as many of the response's records as fit. A truncated response

@@ -1,7 +1,7 @@
 //! DNS listeners at 127.0.0.11, one per container namespace that has a heddle port. The DNS thread
 //! opens and closes them as containers come and go.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -27,6 +27,9 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// When the engine can answer a container again, its listener stays until it has been idle for this
+/// time, so that no query is lost.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of namespaces in which one scan opens sockets, so that scanning does not
 /// delay queries.
 const MAX_OPENS_PER_SCAN: usize = 32;
@@ -68,6 +71,8 @@ pub(super) struct NetnsListener {
     is_guarded: Option<bool>,
     /// Whether the engine has answered a query for local names as only an upstream would.
     pub(super) engine_forwards_signed: bool,
+    /// When it was opened or has had its last query.
+    last_used: Duration,
 }
 
 /// A namespace that should have a listener.
@@ -91,6 +96,12 @@ impl NetnsListeners {
     pub(super) fn follow_access(&mut self) {
         self.next_scan = Duration::ZERO;
         self.intercepts_engines = true;
+    }
+
+    pub(super) fn note_query(&mut self, number: usize, now: Duration) {
+        if let Some(listener) = self.listeners_by_id.get_mut(&number) {
+            listener.last_used = now;
+        }
     }
 
     pub(super) fn engine(&self, number: usize) -> Option<&EngineResolver> {
@@ -180,7 +191,7 @@ impl NetnsListeners {
         now: Duration,
     ) {
         let started_at = Instant::now();
-        let candidates = self.candidates();
+        let candidates = self.candidates(now);
         self.intercepts_engines = candidates.iter().any(|candidate| candidate.has_engine);
         let paths = Vec::from_iter(candidates.iter().map(|candidate| candidate.paths[0].clone()));
         let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
@@ -196,12 +207,12 @@ impl NetnsListeners {
                     .claim_sockets(id)
                     .filter(|sockets| sockets.engine.is_some() == wanted.has_engine)
                 {
-                    self.add(id, sockets, self.is_paused, registry);
+                    self.add(id, sockets, self.is_paused, registry, now);
                 } else if opened_count < MAX_OPENS_PER_SCAN
                     && let Some(sockets) = self.open_sockets(helper, id, &wanted, now)
                 {
                     opened_count += 1;
-                    self.add(id, sockets, false, registry);
+                    self.add(id, sockets, false, registry, now);
                 }
             }
             if let Some(listener) =
@@ -239,12 +250,16 @@ impl NetnsListeners {
     }
 
     /// One entry for each name or path of a namespace that should have a listener.
-    fn candidates(&self) -> Vec<Wanted> {
+    fn candidates(&self, now: Duration) -> Vec<Wanted> {
+        let listeners =
+            self.listeners_by_id.values().filter(|found| found.sockets.engine.is_some());
+        let in_use = listeners.filter(|listener| now < listener.last_used + DRAIN_TIME);
+        let paths_in_use = HashSet::<_>::from_iter(in_use.flat_map(|listener| &listener.paths));
         let access = self.access.lock();
-        let intercepted = self
-            .engine_endpoints
-            .iter()
-            .filter(|(_, endpoints)| endpoints.keys().any(|name| access.intercepts_engine(name)));
+        let intercepted = self.engine_endpoints.iter().filter(|(path, endpoints)| {
+            paths_in_use.contains(path)
+                || endpoints.keys().any(|name| access.intercepts_engine(name))
+        });
         let entries = intercepted
             .map(|entry| (entry, true))
             .chain(self.endpoints_by_netns.iter().map(|entry| (entry, false)));
@@ -284,6 +299,7 @@ impl NetnsListeners {
         sockets: NetnsSockets,
         is_paused: bool,
         registry: &Registry,
+        now: Duration,
     ) {
         let mut listener = NetnsListener {
             netns,
@@ -293,6 +309,7 @@ impl NetnsListeners {
             paths: Vec::new(),
             is_guarded: None,
             engine_forwards_signed: false,
+            last_used: now,
         };
         self.last_id += 1;
         listener.sockets.register(registry, self.last_id);

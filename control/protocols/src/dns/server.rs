@@ -6,6 +6,7 @@ mod engine;
 mod forwarding;
 mod held;
 mod recovery;
+mod relay;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap};
@@ -26,6 +27,7 @@ use mio::{Events, Poll, Token};
 use self::connections::ClientConnection;
 use self::engine::EngineQueries;
 use self::held::HeldQueries;
+use self::relay::Relay;
 use super::access::{DnsAccess, Querier, Source, name_text};
 use super::answer::{answer, nxdomain};
 use super::engine_resolver::RELAY_ADDRESS;
@@ -34,7 +36,9 @@ use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::host_servers::HostServers;
 use super::journal::{self, Journal};
-use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
+use super::message::{
+    InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response, ServerFlags,
+};
 use super::netns_listeners::NetnsListeners;
 use super::random::RandomPool;
 use super::resolv::SystemResolvers;
@@ -66,6 +70,8 @@ pub(super) struct Server {
     listen_waiter: Option<Sender<()>>,
     connections: HashMap<usize, ClientConnection>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
+    /// The forwarder's queries that are for containers of Docker Engine.
+    relays: HashMap<u64, Relay>,
     sockets: Sockets,
     system_resolvers: SystemResolvers,
     host_servers: HostServers,
@@ -141,6 +147,7 @@ impl Server {
             listen_waiter: None,
             connections: HashMap::new(),
             forwarder: Forwarder::new(max_in_flight),
+            relays: HashMap::new(),
             sockets: Sockets::default(),
             system_resolvers: SystemResolvers::default(),
             host_servers: HostServers::default(),
@@ -274,9 +281,12 @@ impl Server {
         for timer in self.forwarder.tend(now) {
             match timer {
                 QueryTimer::Again(query_id) => self.send_upstream(query_id, None),
-                QueryTimer::Over(query_id, waiters) => {
-                    self.finish_query(query_id, waiters, &Response::of(ResponseCode::ServFail))
-                }
+                QueryTimer::Over(query_id, waiters) => self.finish_query(
+                    query_id,
+                    waiters,
+                    &Response::of(ResponseCode::ServFail),
+                    None,
+                ),
             }
         }
         if self.listeners.next_deadline().is_some_and(|due| due <= now) {
@@ -400,6 +410,7 @@ impl Server {
                 self.access.lock().querier_at(self.zones.model(), segment, address)
             }
             ClientKey::Container(number) => {
+                self.listeners.note_query(number, now);
                 let Some(listener) = self.listeners.find(number) else {
                     return self.counters.lost.add(1);
                 };
@@ -438,15 +449,16 @@ impl Server {
             self.counters.own.add(1);
             return self.reply(recipient, request.respond(response));
         }
+        let is_relayed = self.relay_key(client, &query).is_some();
+        let own_servers = self.own_name_servers(&query.querier, scope).filter(|_| is_relayed);
+        let configured = own_servers.map(Some).or_else(|| self.zones.upstreams(scope));
         // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other error.
-        let Some(configured) = self.zones.upstreams(scope).filter(|_| self.check_name(&query))
-        else {
+        let Some(configured) = configured.filter(|_| self.check_name(&query)) else {
             self.counters.own.add(1);
             return self.reply(recipient, request.respond(nxdomain(&request.question.name)));
         };
-        let upstreams = self.container_upstreams(&query, scope, client).or(configured);
-        let upstreams = upstreams.unwrap_or_else(|| self.default_upstreams(client, now));
-        if !request.wants_recursion() {
+        let upstreams = configured.unwrap_or_else(|| self.default_upstreams(client, now));
+        if !request.wants_recursion() && !is_relayed {
             self.counters.refused.add(1);
             return self.reply(recipient, request.respond(Response::of(ResponseCode::Refused)));
         }
@@ -467,23 +479,37 @@ impl Server {
 
     /// Completes a forwarded query: closes its upstream sockets and sends the response to the
     /// waiting clients.
-    fn finish_query(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
+    fn finish_query(
+        &mut self,
+        query_id: u64,
+        waiters: Vec<PendingRequest>,
+        response: &Response,
+        flags: Option<ServerFlags>,
+    ) {
         self.sockets.close(query_id);
+        self.relays.remove(&query_id);
         self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
-        self.reply_to_all(waiters, response);
+        self.reply_with_flags(waiters, response, flags);
     }
 
     fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
+        self.reply_with_flags(waiters, response, None);
+    }
+
+    fn reply_with_flags(
+        &mut self,
+        waiters: Vec<PendingRequest>,
+        response: &Response,
+        flags: Option<ServerFlags>,
+    ) {
         for PendingRequest { request, recipient, querier, .. } in waiters {
             if !querier.is_unrestricted() {
-                self.access.lock().record(
-                    &querier,
-                    &name_text(&request.question.name),
-                    response,
-                    Source::Upstream,
-                );
+                let name = &name_text(&request.question.name);
+                let mut access = self.access.lock();
+                access.record(&querier, name, response, Source::Upstream);
+                access.log_if_resolved(&querier, name, response);
             }
-            self.reply(recipient, request.respond(response.clone()));
+            self.reply(recipient, request.respond_with(response, flags));
         }
         self.dns_channel.answers.ring();
     }

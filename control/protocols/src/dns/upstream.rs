@@ -30,13 +30,15 @@ enum Socket {
 }
 
 impl Sockets {
-    /// Sends or retransmits a query over UDP. It does nothing once the query uses TCP.
+    /// Sends or retransmits a query over UDP. It does nothing once the query uses TCP. `bind` opens
+    /// a socket with a local address.
     pub(super) fn send_over_udp(
         &mut self,
         key: UpstreamKey,
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
+        bind: impl FnOnce(SocketAddr) -> io::Result<UdpSocket>,
     ) -> io::Result<()> {
         // The last socket is the current one: a TCP connection, if any, is opened after the UDP
         // socket.
@@ -45,7 +47,7 @@ impl Sockets {
             Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
             None => {}
         }
-        let mut socket = UdpSocket::bind(wildcard_address(address))?;
+        let mut socket = bind(wildcard_address(address))?;
         // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
         registry.register(&mut socket, self.next_token(), Interest::READABLE)?;
@@ -98,6 +100,14 @@ impl Sockets {
     pub(super) fn close(&mut self, query: u64) {
         for number in self.by_query.remove(&query).into_iter().flatten() {
             self.sockets_by_id.remove(&number);
+        }
+    }
+
+    pub(super) fn close_upstream(&mut self, key: UpstreamKey) {
+        for number in self.by_query.get(&key.0).into_iter().flatten() {
+            if self.sockets_by_id.get(number).is_some_and(|(other, _)| *other == key) {
+                self.sockets_by_id.remove(number);
+            }
         }
     }
 

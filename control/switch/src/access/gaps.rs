@@ -8,7 +8,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
-use super::mistakes::{Mistake, RuleList, unintended_dns_filter};
+use super::mistakes::{Mistake, RuleList, unintended_dns_filter, unroutable_rule};
 use crate::Switch;
 use crate::compile::policy::zones::Zones;
 use crate::plane::netns_path;
@@ -137,6 +137,9 @@ impl Switch {
             }
             let dns_filter = unintended_dns_filter(&model.effective_policy(endpoint));
             add(container, Vec::from_iter(dns_filter));
+            if self.access.swarm_devices.has_no_route(model, endpoint) {
+                add(container, Vec::from_iter(unroutable_rule(&model.effective_policy(endpoint))));
+            }
         }
         gaps
     }

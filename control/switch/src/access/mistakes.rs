@@ -151,6 +151,23 @@ pub(super) fn unintended_dns_filter(policy: &EffectivePolicy) -> Option<Mistake>
     })
 }
 
+/// A rule for external destinations, of a task that has no default route.
+pub(super) fn unroutable_rule(policy: &EffectivePolicy) -> Option<Mistake> {
+    let is_external = |rule: &&AccessRule| {
+        rule.allows
+            && rule.from.is_none()
+            && rule.direction != Some(Direction::In)
+            && matches!(rule.to, None | Some(Subject::Any | Subject::Domain(..) | Subject::Zone(_)))
+    };
+    let rule = policy.rules().find(is_external)?;
+    Some(Mistake {
+        problem: format!(
+            "it has no default route for `{rule}`, because rules close `docker_gwbridge`"
+        ),
+        fix: "add the service to a network of heddle that is not internal".to_owned(),
+    })
+}
+
 fn includes(wide: &Ranges, narrow: &Ranges) -> bool {
     narrow.without(wide) == Ranges::default()
 }

@@ -32,6 +32,7 @@ pub(crate) struct AccessControl {
     /// The rules that a container engine shows, and that have not reached heddle.
     unenforced_rules: Vec<Gap>,
     has_cluster_dns: bool,
+    rejects_outgoing: bool,
     has_started: bool,
     /// False if the host's addresses may have changed since they were read.
     are_addresses_current: bool,
@@ -80,6 +81,13 @@ impl Switch {
     pub fn set_cluster_dns(&mut self, is_enabled: bool) -> Result<(), SwitchError> {
         let has_changed =
             std::mem::replace(&mut self.access.has_cluster_dns, is_enabled) != is_enabled;
+        if has_changed && self.has_applied_plan { self.refresh_access() } else { Ok(()) }
+    }
+
+    /// Applies `host.reject_outgoing`.
+    pub fn set_reject_outgoing(&mut self, is_enabled: bool) -> Result<(), SwitchError> {
+        let has_changed =
+            std::mem::replace(&mut self.access.rejects_outgoing, is_enabled) != is_enabled;
         if has_changed && self.has_applied_plan { self.refresh_access() } else { Ok(()) }
     }
 
@@ -187,10 +195,12 @@ impl Switch {
         let has_cluster_dns = self.access.has_cluster_dns
             && model.access().get(name).is_some_and(|access| access.has_cluster_dns);
         let mut binding = Binding::default();
+        binding.rejects_outgoing = self.access.rejects_outgoing;
         let mut dns = self.plane.dns_server().access().lock();
         prepared.affects_engine |= dns.intercepts_engine(name);
         if is_logged || has_cluster_dns {
             binding.resolved = dns.set(model, endpoint, is_observed, has_cluster_dns);
+            binding.lookups = dns.pending_lookups(name);
         } else {
             dns.remove(name);
         }

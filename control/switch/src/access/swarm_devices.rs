@@ -3,10 +3,12 @@
 //! The engine adds them in any order with heddle's, and says which they are only after the task's
 //! start. Until then, an nftables table in the task's namespace passes only `lo` and heddle's
 //! devices. A second one does that for packet sockets, if the kernel can hook devices that do not
-//! exist yet. Then they are set down.
+//! exist yet. Then they are set down. That may remove the task's default route, so it gets one
+//! through heddle.
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use model::{Endpoint, Model};
@@ -38,6 +40,17 @@ impl SwarmDevices {
         self.0.get(endpoint)?.error.as_deref()
     }
 
+    /// Whether a task's devices in the swarm's networks are closed, and no other network of it has
+    /// a router.
+    pub(super) fn has_no_route(&self, model: &Model, endpoint: &Endpoint) -> bool {
+        let name = &endpoint.spec.name;
+        let Some(devices) = self.0.get(name).and_then(|task| task.devices.as_ref()) else {
+            return false;
+        };
+        !devices.is_empty()
+            && model.in_same_netns(endpoint).all(|other| next_hops(model, other).is_empty())
+    }
+
     /// Applies the policy of a new or changed endpoint. `instance` is the prefix of the aliases of
     /// heddle's devices.
     pub(super) fn update(&mut self, instance: &str, model: &Model, endpoint: &Endpoint) {
@@ -66,7 +79,7 @@ impl SwarmDevices {
         let mut task = Task { netns, devices, error: None };
         let result = match task.devices {
             None => task.block_other_devices(instance, endpoint),
-            Some(_) => task.set_devices(false),
+            Some(_) => task.set_devices(false).and_then(|()| task.offer_routes(model, endpoint)),
         };
         task.error = result.err().map(|error| error.to_string());
         self.0.insert(name.clone(), task);
@@ -128,6 +141,26 @@ impl Task {
         })
     }
 
+    /// Adds default routes through an endpoint, with a lower priority than the engine's.
+    fn offer_routes(&self, model: &Model, endpoint: &Endpoint) -> Result<(), Box<dyn Error>> {
+        if self.devices.iter().flatten().next().is_none() {
+            return Ok(());
+        }
+        let mut netlink = Netns::open(&self.netns)?.within(Netlink::open)??;
+        let Some(link) = netlink.links()?.into_iter().find(|link| link.mac == endpoint.mac) else {
+            return Ok(());
+        };
+        let mut prefixes =
+            Vec::from_iter(netlink.main_routes()?.iter().map(|(route, _)| route.prefix));
+        prefixes.retain(|(_, length)| *length == 0);
+        for hop in next_hops(model, endpoint) {
+            if prefixes.iter().all(|(address, _)| address.is_ipv4() != hop.is_ipv4()) {
+                netlink.offer_default_route(hop, link.index)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sets the swarm's devices up or down, and removes the tables.
     fn set_devices(&self, is_up: bool) -> Result<(), Box<dyn Error>> {
         let netns = Netns::open(&self.netns)?;
@@ -145,6 +178,15 @@ impl Task {
             nftables.remove_egress(TABLE_NAME)
         })
     }
+}
+
+/// The first router of each IP version in an endpoint's subnets. An internal network has none.
+fn next_hops(model: &Model, endpoint: &Endpoint) -> Vec<IpAddr> {
+    let network = model.networks.get(&endpoint.spec.network);
+    let hops = network.into_iter().flat_map(|network| network.spec.next_hops());
+    let hops = hops.filter(|hop| endpoint.addresses.iter().any(|subnet| subnet.contains(hop)));
+    let (v4, v6): (Vec<_>, Vec<_>) = hops.partition(IpAddr::is_ipv4);
+    v4.into_iter().take(1).chain(v6.into_iter().take(1)).collect()
 }
 
 fn change_tables(

@@ -3,6 +3,7 @@
 mod classifier;
 mod condition;
 mod dependents;
+mod lookups;
 mod ranges;
 mod resolved;
 mod rule;
@@ -14,6 +15,7 @@ use crate::packet::class::Codepoint;
 
 pub use condition::{AddressSet, Condition, PublishedPorts, SharedSet};
 pub(crate) use dependents::{Dependency, DependentFlow, Registration};
+pub use lookups::{PendingLookup, PendingLookups};
 pub use ranges::Ranges;
 pub use resolved::ResolvedAddresses;
 pub use rule::{Direction, Flow, Rule};

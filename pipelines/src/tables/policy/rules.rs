@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::classifier::Classifier;
 use super::condition::{Condition, Match};
-use super::{Flow, ResolvedAddresses, Rule};
+use super::{Flow, PendingLookups, ResolvedAddresses, Rule};
 use crate::tables::connection_log::{Judgement, LogWriter};
 
 /// A compiled ACL. Equal ACLs have the same [hash](Rules::content_hash).
@@ -18,6 +18,8 @@ pub struct Rules {
     classifier: Arc<Classifier>,
     /// By rule; empty if no rule has any.
     conditions: Vec<Vec<Condition>>,
+    /// The indices of the rules that reject, in ascending order.
+    rejecting: Vec<u32>,
     binding: Binding,
     edition: u64,
     edition_mask: u64,
@@ -40,6 +42,10 @@ pub struct Binding {
     pub is_published: bool,
     /// Where its connections are logged.
     pub log: Option<Arc<LogWriter>>,
+    /// The DNS queries that are forwarded for it.
+    pub lookups: Option<Arc<PendingLookups>>,
+    /// Whether an outgoing connection that only the final denial matches is rejected.
+    pub rejects_outgoing: bool,
 }
 
 /// Whether the verdicts of an ACL take effect.
@@ -86,6 +92,12 @@ impl Rules {
         Self::assemble(Arc::clone(&self.classifier), conditions, binding)
     }
 
+    /// Makes the denying rules with these ascending indices answer the sender.
+    #[must_use]
+    pub fn with_rejecting(self, rejecting: Vec<u32>) -> Self {
+        Self { rejecting, ..self }
+    }
+
     fn assemble(
         classifier: Arc<Classifier>,
         mut conditions: Vec<Vec<Condition>>,
@@ -105,7 +117,7 @@ impl Rules {
             edition = hasher.finish() >> 16;
         }
         let edition_mask = if binding.owner.is_some() { u32::MAX.into() } else { u64::MAX >> 16 };
-        Self { classifier, conditions, binding, edition, edition_mask }
+        Self { classifier, conditions, rejecting: Vec::new(), binding, edition, edition_mask }
     }
 
     /// A 48-bit hash of all that its verdicts depend on, except resolved addresses.
@@ -146,6 +158,19 @@ impl Rules {
         let index = judgement.rule?;
         self.count_hit(index);
         Some((index, judgement.allows))
+    }
+
+    pub(crate) fn rejects(&self, index: u32) -> bool {
+        self.rejecting.binary_search(&index).is_ok()
+    }
+
+    /// Whether a rule matches every flow, as `deny any` does.
+    pub(crate) fn is_unconditional(&self, index: u32) -> bool {
+        let rule = &self.classifier.rules[index as usize];
+        matches!(
+            rule,
+            Rule { direction: None, protocol: None, from: None, to: None, ports: None, .. }
+        ) && self.conditions_of(index as usize).next().is_none()
     }
 
     pub(crate) fn count_hit(&self, index: u32) {
@@ -204,6 +229,7 @@ impl PartialEq for Rules {
         (Arc::ptr_eq(&self.classifier, &other.classifier)
             || self.classifier.rules == other.classifier.rules)
             && self.conditions == other.conditions
+            && self.rejecting == other.rejecting
             && self.binding == other.binding
     }
 }

@@ -24,7 +24,9 @@ fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
     host.run("docker network create -d heddle --subnet 10.63.0.0/24 net");
     check_mistakes(host);
     check_unenforced_rules(host);
+    check_other_networks(host);
     check_resolvers(host);
+    check_reconnection(host);
     check_first_packets(host);
     super::proxy::check_suggestion(host);
     assert_eq!(internet.queries_with("secret"), [""; 0]);
@@ -47,7 +49,7 @@ fn check_tutorial(hosts: &[Machine; 1]) {
     let commands = run_blocks(hosts, &TUTORIAL.replace("\n$ ", "\nhost-a# cd /tmp/shop; "));
     assert!(commands.iter().sum::<usize>() > 10, "{commands:?}");
     assert_eq!(
-        host.run("grep -v '^#' /tmp/shop/compose.override.yaml"),
+        host.run("grep -v '^#\\|^---' /tmp/shop/compose.override.yaml"),
         files.next().unwrap().trim()
     );
     assert_contains_all(
@@ -58,22 +60,50 @@ fn check_tutorial(hosts: &[Machine; 1]) {
     let denied = host.run("heddle observe --project shop --denied --recent");
     let shown = TUTORIAL.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
     for line in shown.lines() {
-        assert_contains(&denied, &line[8..]);
+        assert_contains(&denied, line[8..].split(" (").next().unwrap());
     }
-    check_lost_rules(host);
+    check_second_suggestion(host);
     host.run("pkill -f '^heddle observe'; cd /tmp/shop && docker compose down");
 }
 
+/// The user's own overrides stay, and so does the rule that the tutorial has added at run time.
+fn check_second_suggestion(host: &Machine) {
+    let output = host.try_run("cd /tmp/shop && heddle policy check");
+    let expected = "shop-api-1: in network shop_default, rule 1 is";
+    assert_eq!(output.status.code(), Some(1));
+    assert_contains(&String::from_utf8_lossy(&output.stdout), expected);
+    host.run(
+        "cd /tmp/shop && sed -i '1i services: { db: { cpu_shares: 67 } }' compose.override.yaml",
+    );
+    let suggest = "cd /tmp/shop && heddle policy suggest -p shop --write > /dev/null && cat compose.override.yaml";
+    let file = host.run(suggest);
+    assert_eq!(file, host.run(suggest));
+    assert_contains_all(
+        &host.run("cd /tmp/shop && docker compose config"),
+        &["cpu_shares: 67", "domain:example.org port 80", "domain:example.net port 80"],
+    );
+}
+
 /// Reconnects a container without its options, as Compose does after a change of the network.
-fn check_lost_rules(host: &Machine) {
-    host.run("docker network disconnect shop_default shop-db-1");
-    host.run("docker network connect shop_default shop-db-1");
-    let expected = "shop-db-1: in network shop_default, rule 1 is `allow tcp from api port 5432`";
-    wait_until("`policy check` fails and names the rule", || {
-        let output = host.try_run("cd /tmp/shop && heddle policy check");
-        output.status.code() == Some(1)
-            && String::from_utf8_lossy(&output.stdout).contains(expected)
-    });
+fn check_reconnection(host: &Machine) {
+    const CREATE: &str = "docker network create -d heddle kept";
+    let script = "busybox nslookup secret-reconnected.example.net; wget -qO- 203.0.113.5; wget -qO- example.org";
+    let acl = "driver-opt=acl=allow tcp to domain:example.org";
+    host.run(&format!(
+        "{CREATE} && docker run --name ruled --network 'name=kept,{acl}' web sh -c '{script}' &&
+         docker create --name free --network kept web sh -c 'wget -qO- example.net && wget -qO- 203.0.113.5'"
+    ));
+    host.retry("grep example.org /var/lib/heddle/docker-rules.json");
+    host.run(&format!(
+        "docker network disconnect kept ruled && docker network disconnect kept free &&
+         docker network rm kept && {CREATE} && heddle upgrade &&
+         docker network connect kept ruled && docker network connect kept free"
+    ));
+    let replies =
+        |name| host.run(&format!("docker start --attach {name}")).matches("outside").count();
+    assert_eq!(["ruled", "free"].map(replies), [1, 2]);
+    host.run("docker rm ruled free && docker network rm kept");
+    host.retry("! grep kept /var/lib/heddle/docker-rules.json");
 }
 
 fn check_mistakes(host: &Machine) {
@@ -119,6 +149,20 @@ fn check_unenforced_rules(host: &Machine) {
     host.run("docker network rm other ruled");
 }
 
+/// A container reaches one of the engine's own networks only through a published port.
+fn check_other_networks(host: &Machine) {
+    host.run("docker network create --subnet 10.62.0.0/24 own");
+    host.run("docker run -d --name own --hostname own --network own --ip 10.62.0.9 -p 8062:80 web");
+    let fetch = |server| {
+        format!(
+            "docker run --rm --network net web sh -c 'busybox timeout 1 wget -qO- {server} || exit'"
+        )
+    };
+    assert_contains(&host.retry(&fetch("192.0.2.11:8062")), "own ");
+    concurrently(["10.62.0.9:80", "10.62.0.9:81"], |server| host.error_of(&fetch(server)));
+    host.run("docker rm --force own && docker network rm own");
+}
+
 /// Asks for forbidden names in every way that a container has. The caller checks that none has left
 /// the host.
 fn check_resolvers(host: &Machine) {
@@ -138,6 +182,16 @@ fn check_resolvers(host: &Machine) {
         );
     }
 
+    for rule in ["allow tcp", "allow tcp to domain:example.org"] {
+        let fetch = |denial| {
+            format!(
+                "docker run --rm --dns 192.0.2.1 --network 'name=net,driver-opt=acl={rule}; {denial}' web wget -qO- example.org"
+            )
+        };
+        assert_eq!(host.run(&fetch("deny any to 192.0.2.0/24")), "outside");
+        assert_contains(&host.error_of(&fetch("reject any to 192.0.2.1")), "bad address");
+    }
+
     host.run(&format!("docker run -d --name agent {network} web"));
     let agent = netns_of(host, "agent");
     let ask_all = || {
@@ -153,6 +207,10 @@ fn check_resolvers(host: &Machine) {
     for address in ["203.0.113.2", "192.168.77.1"] {
         assert!(!agent.can_connect((ip(address), 80), Duration::from_millis(300)), "{address}");
     }
+    // An inner engine's containers ask the gateway.
+    host.run(
+        "docker exec agent busybox nslookup -type=a www.example.org 10.63.0.1 | grep 203.0.113.2",
+    );
     host.kill_and_wait("heddle", "KILL");
     ask_all();
     host.start_heddle();

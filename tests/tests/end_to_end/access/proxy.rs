@@ -372,7 +372,7 @@ pub(super) fn check_suggestion(host: &Machine) {
     ));
     host.run(&format!(
         "docker run -d -l com.docker.compose.project=site -l com.docker.compose.service=front \
-         -p {PUBLISHED_PORT}:80 --network 'name=net,driver-opt=acl=allow any' web"
+         -p {PUBLISHED_PORT}:80 --network 'name=net,driver-opt=acl=deny any,driver-opt=acl_audit=true' web"
     ));
     host.retry(&format!("ip netns exec far curl -fsSg --max-time 3 {}", published(local)));
     let rules = host.retry("heddle policy suggest --project site | grep 'allow tcp from'");

@@ -15,7 +15,7 @@ services:
     ports: ["8081:80"]
     deploy: { placement: { constraints: [node.role == worker] } }
     networks:
-      default: { driver_opts: { acl: "allow tcp from api port 80; allow tcp from label:role=backup port 81" } }
+      default: { driver_opts: { acl: "allow tcp from api port 80; allow tcp from label:role=backup port 81; reject tcp from cron" } }
   api:
     image: web
     hostname: api
@@ -56,12 +56,12 @@ fn the_rules_of_a_stack_hold_on_every_path() {
         ("api", "db:81"),
         ("api", "secret.example.net"),
         ("api", "203.0.113.5"),
-        ("cron", "db"),
-        ("cron", "tasks.db"),
-        ("cron", "192.0.2.11:8081"),
         ("cron", "192.0.2.12:8081"),
     ];
     concurrently(denied, |(client, server)| manager.error_of(&fetch(client, server)));
+    for server in ["db", "tasks.db", "192.0.2.11:8081"] {
+        assert_contains(&manager.error_of(&fetch("cron", server)), "refused");
+    }
     assert_eq!(internet.queries_with("secret"), [""; 0]);
 
     for (host, task) in [(manager, "shop_api"), (worker, "shop_db")] {
@@ -80,6 +80,11 @@ fn the_rules_of_a_stack_hold_on_every_path() {
 
     manager.run("docker service create -d --no-resolve-image --name wrong --restart-condition none --network 'name=shop_default,driver-opt=acl=allow tcp form db' web");
     manager.retry("docker service ps --no-trunc wrong | grep '`form`'");
+
+    manager.run("docker network create -d overlay old && docker service create -d --no-resolve-image --name idle --replicas 0 --network 'name=old,driver-opt=acl=deny any' web");
+    manager.retry(
+        "heddle show rules | grep 'service idle.*nothing enforces its rules in network old'",
+    );
     concurrently(&testbed.hosts, Machine::remove_containers);
 }
 
@@ -131,6 +136,34 @@ fn a_starting_task_sends_nothing_by_devices_that_come_before_or_after_heddles() 
     testbed.remove("endpoints", "task").unwrap();
     for number in [1, 2] {
         wait_until("the device is open", || sends_packets(number) && sends_frames(number));
+    }
+}
+
+#[test]
+fn a_task_gets_its_default_route_through_heddle_or_status_says_why_not() {
+    for is_internal in [false, true] {
+        let testbed = Testbed::start(Plan::pair(&format!("internal = {is_internal}")));
+        let task = testbed.add_namespace("task");
+        let [gateway, address] = [1, 67].map(|host| Plan::address_of(1, host, V4));
+        let endpoint = json!({
+            "name": "task", "network": "web", "kind": "handover", "device": "task0",
+            "address": address, "netns": task.netns_name(), "acl": "allow any", "acl_scope": "task",
+        });
+        testbed.create("endpoints", &endpoint).unwrap();
+        testbed.host().sh(&format!("ip link set task0 netns {}", task.netns_name()));
+        let mac = "02:00:00:00:00:67";
+        task.sh(&format!(
+            "ip link set task0 up && ip address add {address}/24 dev task0
+             ip link add eth1 address {mac} up type veth && ip route add default dev eth1"
+        ));
+        let container = json!({
+            "name": "task", "other_networks": { "docker_gwbridge": mac }, "swarm_networks": ["docker_gwbridge"],
+        });
+        testbed.update("endpoints", "task", &json!({ "container": container })).unwrap();
+        let routes = task.sh("ip route show default");
+        assert_eq!(routes.contains(&format!("via {gateway} dev task0")), !is_internal, "{routes}");
+        let report = testbed.run("show rules");
+        assert_eq!(report.contains("no default route"), is_internal, "{report}");
     }
 }
 

@@ -7,7 +7,7 @@ use super::*;
 #[ignore = "it needs `heddle-next`, which tests/support/next-version builds"]
 fn hosts_are_upgraded_one_by_one() {
     let mut testbed = three_managers();
-    for (host, expected) in [[4, 3, 3], [4, 4, 3], [4, 4, 4]].into_iter().enumerate() {
+    for (host, expected) in [[5, 4, 4], [5, 5, 4], [5, 5, 5]].into_iter().enumerate() {
         testbed.stop(host, Exit::Stopped);
         if host == 2 {
             // The two upgraded hosts elect a leader, which must reject a request that the third

@@ -71,6 +71,7 @@ impl Graph {
         let rows = endpoints
             .iter()
             .flat_map(|endpoint| &endpoint.rows)
+            .filter(|row| !row.relation.is_allowed_lookup())
             .filter(|row| row.relation.verdict != Verdict::Pending);
         let rows = Vec::from_iter(rows.map(|row| {
             (

@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 use base::clock::since_epoch;
 use config::Container;
 use dataplane::ids::SegmentId;
+use hickory_proto::op::ResponseCode;
 use model::access::{EffectivePolicy, Member};
 use model::{Endpoint, Model};
-use pipelines::tables::policy::ResolvedAddresses;
+use pipelines::tables::policy::{PendingLookup, PendingLookups, ResolvedAddresses};
 
 use super::message::Response;
 use answers::Answers;
@@ -51,6 +52,8 @@ pub struct Registry {
     directory: Option<PathBuf>,
     denied_names: Vec<DeniedName>,
     missed_names: u64,
+    /// The external names that each endpoint has resolved, since the log has read them.
+    resolved_names: BTreeMap<String, BTreeSet<String>>,
 }
 
 struct Client {
@@ -66,6 +69,8 @@ struct Client {
     /// Its share of `denied_names`.
     denied_count: usize,
     answers: Answers,
+    /// Set for a container of Docker Engine whose flows pass an ACL.
+    lookups: Option<Arc<PendingLookups>>,
 }
 
 /// The endpoints of one container that the registry has, and what they ask of DNS together.
@@ -113,22 +118,27 @@ impl Registry {
         let name = &endpoint.spec.name;
         let member = Member::local(model, endpoint);
         let policy = model.effective_policy(endpoint);
-        let mut answers = self.take(name).map(|old| old.answers).unwrap_or_default();
+        let (mut answers, lookups) =
+            self.take(name).map(|old| (old.answers, old.lookups)).unwrap_or_default();
         answers.set_policy(&policy, self.directory.as_ref().map(|directory| directory.join(name)));
         let resolved = answers.table();
-        let awaits_identity =
-            !member.is_identified() && (policy.selects_containers() || policy.enforces_dns());
+        let has_lookups =
+            endpoint.spec.device.is_an_engines() && (!policy.is_basic() || is_observed);
+        // The description has the container's name servers.
+        let awaits_identity = !member.is_identified()
+            && (has_lookups || policy.selects_containers() || policy.enforces_dns());
         let client = Client {
             segment: endpoint.segment,
             addresses: member.addresses().collect(),
             netns: endpoint.spec.device.netns().map(ToString::to_string),
             container: model.container(name).cloned(),
-            intercepts_engine: endpoint.spec.device.is_an_engines()
-                && (!policy.is_basic() || is_observed || has_cluster_dns),
+            intercepts_engine: has_lookups
+                || endpoint.spec.device.is_an_engines() && has_cluster_dns,
             has_cluster_dns,
             held_until: awaits_identity.then(|| Instant::now() + MAX_HOLD),
             denied_count: 0,
             answers,
+            lookups: has_lookups.then(|| lookups.unwrap_or_default()),
             policy,
         };
         for address in &client.addresses {
@@ -141,8 +151,14 @@ impl Registry {
         resolved
     }
 
+    /// The table of the queries that pass an endpoint's rules.
+    pub fn pending_lookups(&self, endpoint: &str) -> Option<Arc<PendingLookups>> {
+        self.clients.get(endpoint)?.lookups.clone()
+    }
+
     /// Forgets an endpoint and its addresses.
     pub fn remove(&mut self, endpoint: &str) {
+        self.resolved_names.remove(endpoint);
         if let Some(client) = self.take(endpoint) {
             client.answers.discard();
         }
@@ -185,6 +201,12 @@ impl Registry {
             }
         }
         (std::mem::take(&mut self.denied_names), std::mem::take(&mut self.missed_names))
+    }
+
+    /// The external names that each endpoint has resolved since the last call, and that its rules
+    /// allow.
+    pub fn take_resolved_names(&mut self) -> BTreeMap<String, BTreeSet<String>> {
+        std::mem::take(&mut self.resolved_names)
     }
 
     /// Reads what the previous process has stored since this one began, and deletes the files of
@@ -254,7 +276,7 @@ impl Registry {
     pub(super) fn log_if_denied(&mut self, querier: &Querier, name: &str) {
         let Some(&endpoint) = self.objectors(querier, name).first() else { return };
         match self.clients.get_mut(endpoint) {
-            Some(client) if client.denied_count < MAX_DENIED_NAMES => {
+            Some(client) if client.denied_count < MAX_LOGGED_NAMES => {
                 client.denied_count += 1;
                 self.denied_names.push(DeniedName {
                     endpoint: endpoint.clone(),
@@ -264,6 +286,31 @@ impl Registry {
             }
             _ => self.missed_names += 1,
         }
+    }
+
+    /// Notes an external name that exists, if the rules allow it.
+    pub(super) fn log_if_resolved(&mut self, querier: &Querier, name: &str, response: &Response) {
+        if response.code != ResponseCode::NoError || !self.objectors(querier, name).is_empty() {
+            return;
+        }
+        for endpoint in &querier.endpoints {
+            let names = self.resolved_names.entry(endpoint.clone()).or_default();
+            if names.len() < MAX_LOGGED_NAMES {
+                names.insert(name.to_owned());
+            }
+        }
+    }
+
+    /// Lets a query pass the rules of each endpoint that does not deny the server's address.
+    pub(super) fn begin_lookups(
+        &self,
+        querier: &Querier,
+        server: IpAddr,
+        query: &[u8],
+    ) -> Vec<PendingLookup> {
+        let clients = querier.endpoints.iter().filter_map(|endpoint| self.clients.get(endpoint));
+        let permitted = clients.filter(|client| !client.policy.denies_name_server(server));
+        permitted.filter_map(|client| client.lookups.as_ref()?.begin(server, query)).collect()
     }
 
     /// Records the addresses of a response. Call it before that is sent.
@@ -359,5 +406,5 @@ pub(super) fn name_text(name: &hickory_proto::rr::Name) -> String {
 /// How long after a container's start its queries wait for its identity. It is shorter than the
 /// retry interval of musl's resolver.
 const MAX_HOLD: Duration = Duration::from_secs(2);
-/// For each endpoint, between two calls of [`Registry::take_denied_names`].
-const MAX_DENIED_NAMES: usize = 256;
+/// The denied names of each endpoint, and its resolved ones, between two reads of the log.
+const MAX_LOGGED_NAMES: usize = 256;

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use dataplane::ids::SegmentId;
 use hickory_proto::op::{Message, ResponseCode};
+use pipelines::tables::policy::PendingLookup;
 
 use super::{ClientKey, POLL_BUDGET, PendingRequest, Server};
-use crate::dns::access::{Source, name_text};
-use crate::dns::message::{MAX_UDP_PAYLOAD, Response};
+use crate::dns::access::{Querier, Source, name_text};
+use crate::dns::answer::answer;
+use crate::dns::message::{MAX_UDP_PAYLOAD, Response, ServerFlags};
 use crate::dns::zone::TASKS_PREFIX;
 
 /// The queries that wait for an engine.
@@ -30,6 +32,8 @@ struct EngineQuery {
     reach: Reach,
     deadline: Duration,
     is_retry: bool,
+    /// Let the engine forward the query from the container's namespace.
+    lookups: Vec<PendingLookup>,
 }
 
 /// Which names the engine may resolve.
@@ -86,7 +90,8 @@ impl Server {
         }
         self.record_waiting(&query);
         let deadline = now + if reach == Reach::Local { LOCAL_TIMEOUT } else { FORWARDING_TIMEOUT };
-        self.send_to_engine(listener, EngineQuery { query, reach, deadline, is_retry: false }, now);
+        let waiter = EngineQuery { query, reach, deadline, is_retry: false, lookups: Vec::new() };
+        self.send_to_engine(listener, waiter, now);
     }
 
     /// Processes the engine's responses. Returns whether there may be more.
@@ -95,10 +100,14 @@ impl Server {
         for _ in 0..POLL_BUDGET {
             let Some(engine) = self.listeners.engine(listener) else { return false };
             match engine.relay.recv(&mut self.engine_queries.buffer) {
-                Ok(length) => match Message::from_vec(&self.engine_queries.buffer[..length]) {
-                    Ok(message) => self.handle_engine_response(listener, message, now),
-                    Err(_) => self.counters.strange.add(1),
-                },
+                Ok(length) => {
+                    let bytes = &self.engine_queries.buffer[..length];
+                    let flags = ServerFlags::of(bytes);
+                    match Message::from_vec(bytes) {
+                        Ok(message) => self.handle_engine_response(listener, message, flags, now),
+                        Err(_) => self.counters.strange.add(1),
+                    }
+                }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
                 Err(_) => self.retry_engine(listener, now),
             }
@@ -121,7 +130,7 @@ impl Server {
         }
     }
 
-    fn send_to_engine(&mut self, listener: usize, waiter: EngineQuery, now: Duration) {
+    fn send_to_engine(&mut self, listener: usize, mut waiter: EngineQuery, now: Duration) {
         let mut id = self.random.next();
         while self.engine_queries.waiting.contains_key(&(listener, id)) {
             id = id.wrapping_add(1);
@@ -130,6 +139,9 @@ impl Server {
             Reach::All => waiter.query.request.encode_as(id, MAX_UDP_PAYLOAD),
             Reach::Local => waiter.query.request.encode_as(id, MAX_LOCAL_PAYLOAD).map(with_tsig),
         };
+        if let Some(message) = message.as_ref().filter(|_| waiter.reach == Reach::All) {
+            waiter.lookups = self.begin_engine_lookups(&waiter.query.querier, message, now);
+        }
         let result = self
             .listeners
             .engine(listener)
@@ -140,6 +152,27 @@ impl Server {
         if let Some(Err(_)) = result {
             self.retry_engine(listener, now);
         }
+    }
+
+    /// The engine forwards a query unchanged, to the container's own servers or else to the host's.
+    /// Before version 28, it asks the latter from the container's namespace too.
+    fn begin_engine_lookups(
+        &mut self,
+        querier: &Querier,
+        query: &[u8],
+        now: Duration,
+    ) -> Vec<PendingLookup> {
+        let mut servers =
+            querier.containers.first().map(|found| found.dns.clone()).unwrap_or_default();
+        if servers.is_empty() {
+            let resolvers = self.system_resolvers.upstreams(&self.helper, now);
+            servers.extend(resolvers.iter().map(|resolver| resolver.ip()));
+        }
+        let access = self.access.lock();
+        servers
+            .into_iter()
+            .flat_map(|server| access.begin_lookups(querier, server, query))
+            .collect()
     }
 
     /// Handles a closed port: the engine has restarted with another one, or is down.
@@ -159,7 +192,13 @@ impl Server {
         }
     }
 
-    fn handle_engine_response(&mut self, listener: usize, message: Message, now: Duration) {
+    fn handle_engine_response(
+        &mut self,
+        listener: usize,
+        message: Message,
+        flags: Option<ServerFlags>,
+        now: Duration,
+    ) {
         let Message { metadata, queries, answers, authorities, additionals, .. } = message;
         let key = (listener, metadata.id);
         let has_question = |_: &_, waiter: &mut EngineQuery| {
@@ -181,14 +220,15 @@ impl Server {
                 let name = &name_text(&query.request.question.name);
                 let mut access = self.access.lock();
                 access.record(&query.querier, name, &response, Source::Engine);
-                if code == ResponseCode::NoError && !looks_local(&query, name) {
+                if code == ResponseCode::NoError && !self.is_local(listener, &query, name) {
                     access.log_if_denied(&query.querier, name);
+                    access.log_if_resolved(&query.querier, name, &response);
                 }
                 drop(access);
-                self.reply(query.recipient, query.request.respond(response));
+                self.reply(query.recipient, query.request.respond_with(&response, flags));
             }
             (Reach::Local, ResponseCode::NoError) => {
-                self.reply(query.recipient, query.request.respond(response))
+                self.reply(query.recipient, query.request.respond_with(&response, flags))
             }
             (Reach::Local, ResponseCode::ServFail) => {
                 self.resolve_for_listener(listener, query, now)
@@ -198,6 +238,15 @@ impl Server {
                 self.resolve_for_listener(listener, query, now);
             }
         }
+    }
+
+    /// Whether the engine has answered a name itself, as far as heddle can tell.
+    fn is_local(&self, listener: usize, query: &PendingRequest, name: &str) -> bool {
+        let Some(scope) = self.listeners.find(listener).map(|found| &found.scope) else {
+            return true;
+        };
+        answer(&self.zones, scope, &query.request.question, &mut || 0).is_some()
+            || looks_local(query, name) && !name.ends_with(".arpa")
     }
 
     fn resolve_for_listener(&mut self, listener: usize, query: PendingRequest, now: Duration) {

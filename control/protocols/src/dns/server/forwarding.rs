@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 
-use super::{ClientKey, PendingRequest, Server};
+use super::{ClientKey, PendingRequest, Server, relay};
 use crate::dns::cache::Key;
 use crate::dns::forward::{QueryOutcome, UpstreamOutcome};
-use crate::dns::message::Response;
+use crate::dns::message::{Response, ServerFlags};
 use crate::dns::upstream::UpstreamKey;
 
 impl Server {
@@ -30,31 +30,6 @@ impl Server {
         host_server.map(|server| server.upstreams(&resolvers)).unwrap_or(resolvers)
     }
 
-    /// The servers to which Docker Engine would forward a container's query in place of the host's.
-    /// Those that only the container reaches, or that are heddle itself, are left out.
-    pub(super) fn container_upstreams(
-        &self,
-        query: &PendingRequest,
-        scope: &[dataplane::ids::SegmentId],
-        client: ClientKey,
-    ) -> Option<Arc<[SocketAddr]>> {
-        let ClientKey::Container(_) = client else { return None };
-        let networks = scope.iter().filter_map(|segment| self.zones.network(*segment));
-        let gateways = Vec::from_iter(
-            networks.flat_map(|network| &network.spec.subnets).filter_map(|subnet| subnet.gateway),
-        );
-        let servers = query
-            .querier
-            .containers
-            .first()?
-            .dns
-            .iter()
-            .filter(|ip| !ip.is_loopback() && !gateways.contains(ip));
-        let upstreams: Arc<[_]> =
-            servers.map(|ip| SocketAddr::new(*ip, crate::dns::DNS_PORT)).collect();
-        (!upstreams.is_empty()).then_some(upstreams)
-    }
-
     /// Answers a query from the cache, or sends it upstream.
     pub(super) fn forward(
         &mut self,
@@ -69,7 +44,9 @@ impl Server {
             return self
                 .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
-        let key = Key::new(upstreams, request);
+        let relay_key = self.relay_key(client, &waiter);
+        let mut key = Key::new(upstreams, request);
+        key.relay = relay_key;
         let random = &mut || self.random.next();
         match self.forwarder.ask(key, request, (client, waiter.clone()), random, now) {
             QueryOutcome::Known(waiter, response) => {
@@ -83,6 +60,9 @@ impl Server {
             QueryOutcome::Begun(query_id) => {
                 self.record_waiting(&waiter);
                 self.counters.forwarded.add(1);
+                if let Some(key) = relay_key {
+                    self.begin_relay(query_id, key.listener, &waiter.querier);
+                }
                 self.send_upstream(query_id, None);
             }
             QueryOutcome::Crowded(waiter) => {
@@ -98,7 +78,12 @@ impl Server {
         messages.retain(|(upstream, ..)| only_upstream.is_none_or(|index| index == *upstream));
         let registry = self.poll.registry();
         messages.retain(|(upstream, address, message)| {
-            self.sockets.send_over_udp((query_id, *upstream), *address, message, registry).is_err()
+            let relay = self.relays.get_mut(&query_id);
+            let netns =
+                relay.and_then(|relay| relay.prepare(&self.access, *upstream, *address, message));
+            let bind = |local| relay::bind_in(&self.helper, netns, local);
+            let key = (query_id, *upstream);
+            self.sockets.send_over_udp(key, *address, message, registry, bind).is_err()
         });
         // Failures are handled after all sends, because a failure can start the next upstream or
         // end the query.
@@ -118,7 +103,7 @@ impl Server {
 
     fn fail_upstream(&mut self, key @ (query_id, upstream): UpstreamKey) {
         let outcome = self.forwarder.fail(query_id, upstream);
-        self.handle_outcome(key, outcome);
+        self.handle_outcome(key, outcome, None);
     }
 
     /// Sends the query to the upstream that failover has just added, unless it has already been
@@ -134,16 +119,28 @@ impl Server {
         let Some((key @ (query_id, upstream), result)) = self.sockets.read(socket) else { return };
         let Ok((messages, is_stream)) = result else { return self.fail_upstream(key) };
         for message in messages {
+            let mut relay = self.relays.get_mut(&query_id);
+            if !is_stream && relay.as_mut().is_some_and(|relay| !relay.verify(upstream, &message)) {
+                self.sockets.close_upstream(key);
+                return self.send_upstream(query_id, Some(upstream));
+            }
+            let flags = relay.and_then(|_| ServerFlags::of(&message));
             let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
-            self.handle_outcome(key, outcome);
+            self.handle_outcome(key, outcome, flags);
         }
     }
 
-    fn handle_outcome(&mut self, key: UpstreamKey, outcome: UpstreamOutcome<PendingRequest>) {
+    fn handle_outcome(
+        &mut self,
+        key: UpstreamKey,
+        outcome: UpstreamOutcome<PendingRequest>,
+        flags: Option<ServerFlags>,
+    ) {
         let (query_id, upstream) = key;
         match outcome {
             UpstreamOutcome::Over(waiters, response) => {
-                self.finish_query(query_id, waiters, &response)
+                let flags = flags.filter(|_| response.code != ResponseCode::ServFail);
+                self.finish_query(query_id, waiters, &response, flags)
             }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),

@@ -191,6 +191,8 @@ impl ConnectionLog {
         let (denied_names, missed_names) = dns.lock().take_denied_names();
         pass.add_denied_names(denied_names);
         self.missed += missed_names;
+        let resolved_names = dns.lock().take_resolved_names();
+        pass.add_resolved_names(resolved_names);
         let Pass { entries, additions, .. } = pass;
         for (at, row) in additions.into_values() {
             self.totals.add(&at.endpoint, row);

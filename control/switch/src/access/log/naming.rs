@@ -12,10 +12,10 @@ use model::{Model, Service};
 use pipelines::packet::address::Socket;
 use pipelines::tables::connection_log::{Event, Judgement};
 use pipelines::tables::policy::{Direction, PublishedPorts, Ranges};
-use protocols::dns::access::{DeniedName, DnsAccess};
+use protocols::dns::access::DnsAccess;
 
 use super::Source;
-use super::record::{Party, PartyKind, Relation, Verdict};
+use super::record::{LOOKUP_PROTOCOL, Party, PartyKind, Relation, Verdict};
 use crate::adjacency::PeerPaths;
 use crate::compile::policy::{sets, zones};
 
@@ -189,16 +189,16 @@ impl<'m> Namer<'m> {
     }
 }
 
-pub(super) fn denied_name(source: &Source, denied: &DeniedName) -> Relation {
+pub(super) fn lookup(source: &Source, name: String, verdict: Verdict) -> Relation {
     Relation {
         is_outgoing: true,
         from: source.attachment.container.clone(),
-        to: Party::new(PartyKind::Domain, denied.name.clone()),
-        protocol: "dns".to_owned(),
+        to: Party::new(PartyKind::Domain, name.clone()),
+        protocol: LOOKUP_PROTOCOL.to_owned(),
         port: None,
-        domains: vec![denied.name.clone()],
-        verdict: denial(source),
-        rule: source.policy.rule_for_name(&denied.name).map(ToString::to_string),
+        verdict,
+        rule: source.policy.rule_for_name(&name).map(ToString::to_string),
+        domains: vec![name],
     }
 }
 
@@ -212,6 +212,6 @@ pub(super) fn other_end(event: &Event) -> Socket {
     }
 }
 
-fn denial(source: &Source) -> Verdict {
+pub(super) fn denial(source: &Source) -> Verdict {
     if source.policy.is_audit() { Verdict::WouldDeny } else { Verdict::Denied }
 }

@@ -1,7 +1,7 @@
 //! One pass over the followed connections: names them, reads their meters, and writes their
 //! entries.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,9 @@ use pipelines::tables::policy::Direction;
 use protocols::dns::access::DeniedName;
 
 use super::naming::{self, Namer};
-use super::{Attachment, Connection, Followed, PartyKind, Relation, Source, SummaryRow, to_ms};
+use super::{
+    Attachment, Connection, Followed, PartyKind, Relation, Source, SummaryRow, Verdict, to_ms,
+};
 
 pub(super) struct Pass<'a> {
     pub(super) namer: Namer<'a>,
@@ -28,7 +30,7 @@ pub(super) struct Pass<'a> {
     pub(super) additions: BTreeMap<usize, (Arc<Attachment>, SummaryRow)>,
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     /// Updates a tracked connection. Returns whether it has ended.
     pub(super) fn poll(&mut self, flows: &Table, meter: Meter, followed: &mut Followed) -> bool {
         // A meter that is lower has been reset for a new flow, whose event will have the final
@@ -80,7 +82,7 @@ impl Pass<'_> {
         entry.request_bytes = if is_outgoing { sent } else { received };
         entry.reply_bytes = if is_outgoing { received } else { sent };
         if is_new || new_bytes > 0 {
-            self.add_to_totals(entry, is_new.into(), new_bytes);
+            self.add_to_totals(&entry.at, &entry.relation, is_new.into(), new_bytes);
         }
     }
 
@@ -124,40 +126,49 @@ impl Pass<'_> {
         // A resolver asks for both IP versions.
         names.dedup_by(|a, b| a.endpoint == b.endpoint && a.name == b.name);
         for denied in names {
-            let Some(source) =
-                self.current_sources.get(&denied.endpoint).and_then(|id| self.sources.get(id))
-            else {
-                continue;
-            };
+            let Some(source) = self.current_source(&denied.endpoint) else { continue };
             let entry = Connection {
                 time_ms: to_ms(denied.time),
                 at: Arc::clone(&source.attachment),
-                relation: Arc::new(naming::denied_name(source, &denied)),
+                relation: Arc::new(naming::lookup(source, denied.name, naming::denial(source))),
                 source: None,
                 destination: None,
                 is_open: false,
                 request_bytes: 0,
                 reply_bytes: 0,
             };
-            self.add_to_totals(&entry, 1, 0);
+            self.add_to_totals(&entry.at, &entry.relation, 1, 0);
             self.entries.push(entry);
         }
     }
 
-    fn add_to_totals(&mut self, entry: &Connection, connections: u64, bytes: u64) {
-        let (_, row) =
-            self.additions.entry(Arc::as_ptr(&entry.relation).addr()).or_insert_with(|| {
-                let relation = Arc::clone(&entry.relation);
-                (
-                    Arc::clone(&entry.at),
-                    SummaryRow {
-                        relation,
-                        connections: 0,
-                        bytes: 0,
-                        last_ms: to_ms(self.wall_time),
-                    },
-                )
-            });
+    /// Allowed lookups get no entry. They are in the totals, so that suggested rules keep them.
+    pub(super) fn add_resolved_names(&mut self, names: BTreeMap<String, BTreeSet<String>>) {
+        for (endpoint, names) in names {
+            let Some(source) = self.current_source(&endpoint) else { continue };
+            for name in names {
+                let relation = Arc::new(naming::lookup(source, name, Verdict::Allowed));
+                self.add_to_totals(&source.attachment, &relation, 1, 0);
+            }
+        }
+    }
+
+    fn current_source(&self, endpoint: &str) -> Option<&'a Source> {
+        self.sources.get(self.current_sources.get(endpoint)?)
+    }
+
+    fn add_to_totals(
+        &mut self,
+        at: &Arc<Attachment>,
+        relation: &Arc<Relation>,
+        connections: u64,
+        bytes: u64,
+    ) {
+        let (_, row) = self.additions.entry(Arc::as_ptr(relation).addr()).or_insert_with(|| {
+            let relation = Arc::clone(relation);
+            let last_ms = to_ms(self.wall_time);
+            (Arc::clone(at), SummaryRow { relation, connections: 0, bytes: 0, last_ms })
+        });
         row.connections += connections;
         row.bytes += bytes;
     }

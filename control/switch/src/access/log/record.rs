@@ -9,6 +9,8 @@ use model::{Endpoint, Model};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub(super) const LOOKUP_PROTOCOL: &str = "dns";
+
 /// One connection at one endpoint, or a DNS query that its rules forbid.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
@@ -154,6 +156,18 @@ pub struct EndpointFilter {
     pub name: Option<String>,
     /// As [`Attachment::network`].
     pub network: Option<String>,
+}
+
+impl Relation {
+    /// Whether it is a DNS query, and not a connection.
+    pub fn is_lookup(&self) -> bool {
+        self.protocol == LOOKUP_PROTOCOL
+    }
+
+    /// Whether it is a DNS query that the rules allow. Only the totals have those.
+    pub fn is_allowed_lookup(&self) -> bool {
+        self.is_lookup() && self.verdict == Verdict::Allowed
+    }
 }
 
 impl Party {

@@ -101,13 +101,15 @@ impl Totals {
             self.forget_oldest();
         }
         let Some(totals) = self.endpoints.get_mut(endpoint) else { return };
-        if let Some(counts) = self.connection_counts.get_mut(&totals.network) {
+        if let Some(counts) = self.connection_counts.get_mut(&totals.network)
+            && !new.relation.is_allowed_lookup()
+        {
             *counts.entry((new.relation.is_outgoing, new.relation.verdict)).or_default() +=
                 new.connections;
         }
-        // A scan or a series of denied names leaves room for the connections that rules are made
+        // A scan or a series of names leaves room for the connections that rules are made
         // from.
-        let limit = if new.relation.verdict == Verdict::Denied {
+        let limit = if new.relation.verdict == Verdict::Denied || new.relation.is_allowed_lookup() {
             MAX_ENDPOINT_ROWS / 2
         } else {
             MAX_ENDPOINT_ROWS

@@ -103,8 +103,7 @@ impl<'a> Compiler<'a> {
             let rules = rule::classify(old_rules.as_ref(), self.model, network, policy, false);
             // Each endpoint with such conditions has its own. Without a project, these match no
             // service.
-            let conditions = rule::conditions(&mut self.sets, network, policy, None);
-            Arc::new(rules.bind(conditions, Binding::default()))
+            Arc::new(rule::bind(&rules, &mut self.sets, network, policy, None, Binding::default()))
         });
         if old_rules != rules {
             *self.tables.rules.row_mut(network.id.index()) = rules;
@@ -146,7 +145,7 @@ impl<'a> Compiler<'a> {
         let old_rules =
             self.tables.port(endpoint.id).policy.as_ref().and_then(|old| old.rules.as_ref());
         let rules = rule::classify(old_rules, self.model, network, own_policy, true);
-        Some(rules.bind(rule::conditions(&mut self.sets, network, own_policy, project), binding))
+        Some(rule::bind(&rules, &mut self.sets, network, own_policy, project, binding))
     }
 
     fn network_acl(&mut self, network: &Network, project: Option<&'a str>) -> Option<Arc<Rules>> {
@@ -156,8 +155,9 @@ impl<'a> Compiler<'a> {
         if !self.network_acls.contains_key(&key) {
             self.put_network(network);
             let rules = self.tables.rules.row(network.id.index())?.as_ref()?;
-            let conditions = rule::conditions(&mut self.sets, network, policy, project);
-            self.network_acls.insert(key, Arc::new(rules.bind(conditions, Binding::default())));
+            let rules =
+                rule::bind(rules, &mut self.sets, network, policy, project, Binding::default());
+            self.network_acls.insert(key, Arc::new(rules));
         }
         self.network_acls.get(&key).cloned()
     }

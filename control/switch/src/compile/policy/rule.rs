@@ -7,7 +7,7 @@ use config::service::BackendTarget;
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
 use model::{Model, Network};
-use pipelines::tables::policy::{Condition, Direction, Ranges, Rule, Rules};
+use pipelines::tables::policy::{Binding, Condition, Direction, Ranges, Rule, Rules};
 
 use super::sets::{AddressSets, Side};
 use super::zones::ranges_of;
@@ -49,8 +49,22 @@ pub(super) fn classify(
     Arc::new(rules)
 }
 
+/// Gives a policy's classifier the rest of its rules, for an endpoint of `project`.
+pub(super) fn bind<'m>(
+    classifier: &Rules,
+    sets: &mut AddressSets<'m>,
+    network: &Network,
+    policy: &Policy,
+    project: Option<&'m str>,
+    binding: Binding,
+) -> Rules {
+    let rules = (0..).zip(policy.rules.iter().flatten());
+    let rejecting = rules.filter_map(|(index, rule)| rule.rejects.then_some(index)).collect();
+    classifier.bind(conditions(sets, network, policy, project), binding).with_rejecting(rejecting)
+}
+
 /// The conditions of each rule, for an endpoint of `project`.
-pub(super) fn conditions<'m>(
+fn conditions<'m>(
     sets: &mut AddressSets<'m>,
     network: &Network,
     policy: &Policy,

@@ -1,4 +1,4 @@
-//! Asks Docker's command line for a resolved Compose file, and for its running containers.
+//! Asks Docker's command line for a resolved Compose file, and for its containers and networks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,6 +39,7 @@ pub(super) struct Network {
     pub(super) name: String,
     #[serde(default)]
     pub(super) external: bool,
+    pub(super) driver: Option<String>,
     #[serde(default)]
     pub(super) driver_opts: Options,
 }
@@ -51,10 +52,39 @@ pub(super) struct Container {
     pub(super) service: String,
 }
 
+/// The output of `docker network inspect`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct EngineNetwork {
+    pub(super) driver: String,
+    pub(super) options: Option<Options>,
+    labels: Option<Options>,
+}
+
+impl EngineNetwork {
+    pub(super) fn belongs_to(&self, project: &str) -> bool {
+        LABELS.iter().any(|[label, _]| self.label(label) == Some(project))
+    }
+
+    pub(super) fn is_of_stack(&self) -> bool {
+        self.label(STACK_LABEL).is_some()
+    }
+
+    /// Its key in the file of its Compose project.
+    pub(super) fn key(&self) -> Option<&str> {
+        self.label("com.docker.compose.network")
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(key).map(String::as_str)
+    }
+}
+
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The labels with a container's project and its service: those of Compose, and of a stack.
 const LABELS: [[&str; 2]; 2] = [
     ["com.docker.compose.project", "com.docker.compose.service"],
-    ["com.docker.stack.namespace", "com.docker.swarm.service.name"],
+    [STACK_LABEL, "com.docker.swarm.service.name"],
 ];
 
 /// Merges and interpolates the files, with the services of all profiles.
@@ -88,6 +118,13 @@ pub(super) fn running_containers(project: &str) -> Result<Vec<Container>, Failur
         }
     }
     Ok(containers.into_iter().map(|(name, service)| Container { name, service }).collect())
+}
+
+/// `None` if the engine has no such network, or cannot be asked.
+pub(super) fn inspect_network(name: &str) -> Option<EngineNetwork> {
+    let mut command = Command::new("docker");
+    command.args(["network", "inspect", "--format", "{{json .}}", "--", name]);
+    serde_json::from_str(&stdout_of(&mut command, "docker network inspect").ok()?).ok()
 }
 
 fn stdout_of(command: &mut Command, name: &str) -> Result<String, Failure> {

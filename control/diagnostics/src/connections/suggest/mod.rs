@@ -1,0 +1,182 @@
+//! Derives the smallest rules that allow what a project has done, as a Compose override file.
+
+mod needs;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use config::policy::AccessRule;
+use switch::access::log::{EndpointSummary, Party, Relation, Verdict};
+use thiserror::Error;
+
+use needs::Needs;
+
+/// Why there are no rules to suggest.
+#[derive(Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum SuggestError {
+    /// No container of a project has been logged.
+    #[error(
+        "no container of a Compose project or a stack has been observed; run `heddle observe --project NAME` while you use it"
+    )]
+    NoProject,
+    /// The names of the logged projects.
+    #[error("several projects have been observed: {}; choose one with --project", .0.join(", "))]
+    SeveralProjects(Vec<String>),
+}
+
+/// What a project's file and its engine say of it.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Deployment {
+    /// The names of each service's networks; `None` without a file.
+    pub services: Option<BTreeMap<String, BTreeSet<String>>>,
+    /// By the engine's name.
+    pub networks: BTreeMap<String, DeployedNetwork>,
+    /// The rules that exist, by service and by the engine's name for the network.
+    pub rules: BTreeMap<(String, String), ExistingRules>,
+}
+
+/// A network that a project uses.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct DeployedNetwork {
+    /// Its key in the file.
+    pub key: Option<String>,
+    /// Its driver, if the project creates it.
+    pub driver: Option<String>,
+    /// Its own rules.
+    pub rules: Vec<AccessRule>,
+}
+
+/// The rules of a service in one network.
+#[derive(Debug, Default, Clone)]
+#[non_exhaustive]
+pub struct ExistingRules {
+    /// `acl`.
+    pub rules: Vec<AccessRule>,
+    /// `dns_filter`.
+    pub filters_dns: Option<bool>,
+}
+
+/// A Compose override file.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Suggestion {
+    /// Its YAML.
+    pub text: String,
+    /// The file's services that were not observed, and have no rules.
+    pub unseen_services: Vec<String>,
+}
+
+/// By service and network.
+type Services<'s> = BTreeMap<&'s str, BTreeMap<&'s str, Needs>>;
+
+/// The override file for the one project of `endpoints`. Denied connections stay denied.
+pub fn compose_override(
+    endpoints: &[EndpointSummary],
+    is_audit: bool,
+) -> Result<String, SuggestError> {
+    suggest(endpoints, &Deployment::default(), is_audit).map(|suggestion| suggestion.text)
+}
+
+/// Like [`compose_override`], and adds to the rules of a deployment.
+pub fn suggest(
+    endpoints: &[EndpointSummary],
+    deployment: &Deployment,
+    is_audit: bool,
+) -> Result<Suggestion, SuggestError> {
+    let project = only_project(endpoints)?;
+    let mut services = Services::new();
+    for ((service, network), existing) in &deployment.rules {
+        services.entry(service).or_default().insert(network, Needs::new(existing.clone()));
+    }
+    add_connections(&mut services, project, endpoints);
+    if let Some(declared) = &deployment.services {
+        // An entry for any other would add a service or a network to the file.
+        services.retain(|service, networks| {
+            let names = declared.get(*service);
+            networks.retain(|network, _| names.is_some_and(|names| names.contains(*network)));
+            !networks.is_empty()
+        });
+    }
+    for networks in services.values_mut() {
+        needs::complete_dns(networks);
+    }
+    let declared = deployment.services.iter().flat_map(BTreeMap::keys);
+    let unseen_services =
+        Vec::from_iter(declared.filter(|name| !services.contains_key(name.as_str())).cloned());
+    let file = yaml::File {
+        project,
+        services: &services,
+        deployment,
+        unseen_services: &unseen_services,
+        is_audit,
+    };
+    Ok(Suggestion { text: file.to_string(), unseen_services })
+}
+
+/// The name of the one project that `endpoints` have.
+pub fn only_project(endpoints: &[EndpointSummary]) -> Result<&str, SuggestError> {
+    let names = BTreeSet::from_iter(
+        endpoints.iter().filter_map(|endpoint| endpoint.at.container.project.as_deref()),
+    );
+    if names.len() > 1 {
+        return Err(SuggestError::SeveralProjects(names.into_iter().map(str::to_owned).collect()));
+    }
+    names.first().copied().ok_or(SuggestError::NoProject)
+}
+
+fn add_connections<'s>(
+    services: &mut Services<'s>,
+    project: &str,
+    endpoints: &'s [EndpointSummary],
+) {
+    let with_service = || {
+        endpoints
+            .iter()
+            .filter_map(|endpoint| Some((service_in(project, &endpoint.at.container)?, endpoint)))
+    };
+    for (service, endpoint) in with_service() {
+        let needs = services.entry(service).or_default().entry(&endpoint.at.network).or_default();
+        if endpoint.missed > 0 {
+            needs.notes.insert("the log has missed some of its traffic".to_owned());
+        }
+        for relation in passed(endpoint) {
+            needs.add_own(project, relation);
+        }
+    }
+    // The responder has not seen the initiator if that came through a published port, or its host
+    // was not observed.
+    for (_, endpoint) in with_service() {
+        for relation in passed(endpoint)
+            .filter(|relation| relation.is_outgoing && !was_denied(endpoints, relation))
+        {
+            let networks =
+                service_in(project, &relation.to).and_then(|service| services.get_mut(service));
+            if let Some(needs) =
+                networks.and_then(|networks| networks.get_mut(&*endpoint.at.network))
+            {
+                needs.add(project, relation, false);
+            }
+        }
+    }
+}
+
+fn service_in<'p>(project: &str, party: &'p Party) -> Option<&'p str> {
+    party.service.as_deref().filter(|_| party.project.as_deref() == Some(project))
+}
+
+fn passed(endpoint: &EndpointSummary) -> impl Iterator<Item = &Relation> {
+    let relations = endpoint.rows.iter().map(|row| &*row.relation);
+    relations.filter(|relation| matches!(relation.verdict, Verdict::Allowed | Verdict::WouldDeny))
+}
+
+/// Whether the responder's rules have denied what the initiator's have allowed.
+fn was_denied(endpoints: &[EndpointSummary], sent: &Relation) -> bool {
+    endpoints.iter().flat_map(|endpoint| &endpoint.rows).map(|row| &row.relation).any(|other| {
+        other.verdict == Verdict::Denied
+            && (&other.from, &other.to.service, other.port)
+                == (&sent.from, &sent.to.service, sent.port)
+    })
+}
