@@ -23,6 +23,10 @@ pub(super) const SITES: [(&str, &str); 6] = [
 pub(super) const ROTATING_SITE: &str = "mirror.example.org";
 /// Has more addresses than fit a datagram, and others in each answer.
 pub(super) const LARGE_SITE: &str = "large.example.org";
+/// Has the address from which the query has come.
+pub(super) const CLIENT_SITE: &str = "client.example.org";
+/// Exists, and has no address.
+pub(super) const SRV_NAME: &str = "_sip._tcp.example.com";
 const TTL: u32 = 1;
 
 #[derive(Clone, Default)]
@@ -38,23 +42,27 @@ impl Internet {
             router.sh(&format!("ip route add local {prefix} dev lo"));
         }
         let internet = Self::default();
-        let server = internet.clone();
-        serve_udp(router.bind_udp((address, 53)), move |query, _| {
-            let mut response = server.respond(query);
+        internet.serve_dns(router, address);
+        internet
+    }
+
+    pub(super) fn serve_dns(&self, namespace: &impl Namespace, address: IpAddr) {
+        let server = self.clone();
+        serve_udp(namespace.bind_udp((address, 53)), move |query, client| {
+            let mut response = server.respond(query, client);
             if response.answers.len() > 20 {
                 response.answers.clear();
                 response.metadata.truncation = true;
             }
             response.to_vec().ok()
         });
-        let server = internet.clone();
-        serve_tcp(router.listen((address, 53)), move |mut stream, _| {
+        let server = self.clone();
+        serve_tcp(namespace.listen((address, 53)), move |mut stream, client| {
             loop {
-                let response = server.respond(&read_framed(&mut stream)?);
+                let response = server.respond(&read_framed(&mut stream)?, client);
                 stream.write_all(&framed(&response.to_vec().unwrap()))?;
             }
         });
-        internet
     }
 
     /// Starts it on the router of a LAN, with a web server that replies `outside`.
@@ -75,8 +83,11 @@ impl Internet {
         names.iter().filter(|name| name.contains(part)).cloned().collect()
     }
 
-    fn respond(&self, query: &[u8]) -> Message {
-        let mut response = Message::from_vec(query).unwrap().into_response();
+    fn respond(&self, query: &[u8], client: SocketAddr) -> Message {
+        let query = Message::from_vec(query).unwrap();
+        let wants_authentic_data = query.metadata.authentic_data;
+        let mut response = query.into_response();
+        response.metadata.authentic_data = wants_authentic_data;
         response.metadata.recursion_available = true;
         let mut owner = response.queries[0].name.clone();
         let name = owner.to_lowercase().to_ascii().trim_end_matches('.').to_owned();
@@ -98,6 +109,8 @@ impl Internet {
                 }
                 vec![pooled(serial)]
             }
+            None if name == CLIENT_SITE => vec![client.ip().to_string().parse().unwrap()],
+            None if name == SRV_NAME => Vec::new(),
             None if name == LARGE_SITE => (serial..serial + 100)
                 .map(|number| pooled(number) | Ipv4Addr::new(0, 0, 0, 128))
                 .collect(),

@@ -7,6 +7,7 @@ mod internet;
 mod log;
 mod map;
 mod probes;
+mod projects;
 mod proxy;
 mod reference;
 mod reuse;

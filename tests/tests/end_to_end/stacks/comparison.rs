@@ -3,6 +3,7 @@
 use tests::prelude::*;
 
 use super::clients::Clients;
+use super::engine_api::{Task, fetch};
 use super::generator::Scenario;
 use super::inventory::Inventory;
 use super::layout::host_name;
@@ -11,7 +12,7 @@ use super::model::{Check, Client, Model};
 use super::observation::{Observer, Outcome};
 use super::stack::{Driver, Stack};
 use super::stale_exit;
-use super::step::Step;
+use super::step::{MANAGER, Step};
 use super::swarm::Swarm;
 
 /// The time for the swarm to run the tasks of a step, on a busy machine.
@@ -75,6 +76,9 @@ impl<'a> Comparison<'a> {
         let mut differences = self.converge().err().unwrap_or_default();
         differences.extend(clients.map(Clients::stop).unwrap_or_default());
         differences.extend(self.misplaced_tunnel_traffic());
+        if self.swarm.driver == Driver::Heddle {
+            differences.extend(self.task_errors());
+        }
         if *step == Step::Remove {
             differences.extend(self.leftovers());
         }
@@ -149,6 +153,16 @@ impl<'a> Comparison<'a> {
             )
         };
         failed.iter().map(describe).collect()
+    }
+
+    /// The swarm replaces a task that fails to start, but that pauses an update by default.
+    fn task_errors(&self) -> Differences {
+        let tasks: Vec<Task> = fetch(&self.swarm.hosts[MANAGER], "/tasks").unwrap();
+        let statuses = tasks.into_iter().map(|task| task.status);
+        let failed = statuses.filter(|status| ["failed", "rejected"].contains(&&*status.state));
+        let errors = failed.map(|status| status.err.unwrap_or_default());
+        let errors = errors.filter(|error| error != stale_exit::TASK_ERROR);
+        errors.map(|error| format!("a task has failed: {error}")).collect()
     }
 
     fn misplaced_tunnel_traffic(&self) -> Differences {

@@ -35,16 +35,18 @@ struct Generator {
     stack: Stack,
     next_published: u16,
     service_count: usize,
+    has_rules: bool,
 }
 
 impl Scenario {
-    pub(super) fn generate(random: Random) -> Self {
+    pub(super) fn generate(random: Random, has_rules: bool) -> Self {
         let mut generator = Generator {
             random,
             steps: Vec::new(),
             stack: Stack::default(),
             next_published: FIRST_PUBLISHED,
             service_count: 0,
+            has_rules,
         };
         generator.add_steps();
         Self { steps: generator.steps, published: FIRST_PUBLISHED..generator.next_published }
@@ -126,9 +128,12 @@ impl Generator {
     }
 
     fn network(&mut self, number: usize) -> Network {
+        let is_internal = self.one_in(3);
         Network {
             name: format!("net{number}"),
-            is_internal: self.one_in(3),
+            is_internal,
+            // Rules close `docker_gwbridge`, so a task with rules needs another default route.
+            has_rules: self.has_rules && !is_internal,
             is_attachable: self.one_in(2),
             is_encrypted: self.one_in(4),
             subnet: self.one_in(4).then(|| format!("10.77.{number}.0/24").parse().unwrap()),
@@ -309,7 +314,7 @@ impl Generator {
 
 #[test]
 fn a_hundred_stacks_have_every_feature() {
-    let scenarios = (0..100).map(|seed| Scenario::generate(Random::new(seed)));
+    let scenarios = (0..100).map(|seed| Scenario::generate(Random::new(seed), false));
     let steps: Vec<_> = scenarios.flat_map(|scenario| scenario.steps).collect();
     let mut files = Vec::new();
     let mut attached: Vec<&AttachedContainer> = Vec::new();

@@ -3,7 +3,8 @@
 //! A seed yields a [`layout`] of hosts, and for each stack a file and the steps that change and
 //! remove it ([`generator`]). After every step, tasks, attached containers, hosts and the site must
 //! reach and resolve exactly what the [`model`] says. Each test exists once per driver, with the
-//! same stacks and steps: `overlay` validates the model, and `heddle` must equal it.
+//! same stacks and steps: `overlay` validates the model, and `heddle` must equal it. Every
+//! other stack has access rules that allow everything, and so must change nothing.
 //!
 //! `HEDDLE_SEED` selects other stacks, and `HEDDLE_STACK` runs only the one with that number.
 
@@ -86,7 +87,7 @@ fn compare(driver: Driver, topology: Topology, family: Family, stacks: Range<u64
             swarm = Swarm::start(layout(), driver);
         }
         let started = Instant::now();
-        let scenario = Scenario::generate(random_for(seed, number));
+        let scenario = Scenario::generate(random_for(seed, number), number % 2 == 1);
         passed += Comparison::run(&swarm, &scenario, &describe_case(seed, number));
         println!("stack {number}: {} steps in {:.0?}", scenario.steps.len(), started.elapsed());
     }

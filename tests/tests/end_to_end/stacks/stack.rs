@@ -35,6 +35,8 @@ pub(super) struct Network {
     pub(super) is_internal: bool,
     pub(super) is_attachable: bool,
     pub(super) is_encrypted: bool,
+    /// Whether the file gives each service the rule `allow any` in it.
+    pub(super) has_rules: bool,
     /// `None` if the swarm chooses the subnet.
     pub(super) subnet: Option<Ipv4Net>,
 }

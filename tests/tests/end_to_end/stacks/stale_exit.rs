@@ -14,6 +14,9 @@ use super::swarm::Swarm;
 /// What the engine logs, with the container's ID, for an exit event of a process that runs.
 const STALE_EXIT: &str = "task must be stopped before deletion";
 
+/// The error of an affected task.
+pub(super) const TASK_ERROR: &str = "task: non-zero exit (137)";
+
 /// Removes the affected containers, so that the swarm replaces them.
 pub(super) fn repair(swarm: &Swarm) -> Result<(), String> {
     for (host, machine) in swarm.hosts.iter().enumerate() {

@@ -7,14 +7,14 @@ const HEALTH_CHECK: &str = "    healthcheck: { test: [CMD, /server, check], inte
                             start_period: 5m, start_interval: 700ms }";
 
 pub(super) fn render(stack: &Stack, driver: Driver) -> String {
-    let mut lines = vec!["version: '3.12'".to_owned(), "services:".to_owned()];
-    lines.extend(stack.services.iter().flat_map(service_lines));
+    let mut lines = vec!["version: '3.13'".to_owned(), "services:".to_owned()];
+    lines.extend(stack.services.iter().flat_map(|service| service_lines(stack, service)));
     lines.push("networks:".to_owned());
     lines.extend(stack.networks.iter().map(|network| network_line(network, driver)));
     lines.join("\n") + "\n"
 }
 
-fn service_lines(service: &Service) -> Vec<String> {
+fn service_lines(stack: &Stack, service: &Service) -> Vec<String> {
     let mut lines = vec![format!("  {}:", service.name), format!("    image: {IMAGE}")];
     if service.has_health_check {
         lines.push("    command: [/server, late]".to_owned());
@@ -24,7 +24,9 @@ fn service_lines(service: &Service) -> Vec<String> {
     for attachment in &service.attachments {
         let aliases = attachment.aliases.iter().filter(|alias| **alias != service.name);
         let aliases = Vec::from_iter(aliases.cloned()).join(", ");
-        lines.push(format!("      {}: {{ aliases: [{aliases}] }}", attachment.network));
+        let has_rules = stack.network(&attachment.network).has_rules;
+        let options = if has_rules { ", driver_opts: { acl: allow any }" } else { "" };
+        lines.push(format!("      {}: {{ aliases: [{aliases}]{options} }}", attachment.network));
     }
     if !service.ports.is_empty() {
         lines.push("    ports:".to_owned());

@@ -1,0 +1,154 @@
+//! Generated Compose projects, with own name servers, IPv6 clients and mixed drivers. Three
+//! properties hold for each:
+//!
+//! 1. With `allow any`, every connection and DNS response equals that without rules.
+//! 2. An observed workload passes under the suggested rules.
+//! 3. All else is blocked, or `heddle policy check` fails and names a container. That also holds
+//!    after an edit of the file.
+//!
+//! `HEDDLE_SEED` selects other projects.
+
+mod probe;
+mod project;
+
+use std::ops::Range;
+
+use tests::prelude::*;
+
+use super::docker::netns_of;
+use super::internet::Internet;
+use crate::docker_hosts::INSTALL_COMPOSE;
+use probe::{Clients, DENIAL_TIMEOUT, HOST_ADDRESSES, Probe};
+use project::{Edit, Project, RESOLVER};
+
+test_cases! {
+    one_project: check_projects(0..1),
+    #[ignore = "it takes minutes: tests/run projects"]
+    first_projects: check_projects(1..7),
+    #[ignore = "it takes minutes: tests/run projects"]
+    further_projects: check_projects(7..13),
+}
+
+struct Deployment<'a> {
+    host: &'a Machine,
+    internet: &'a Internet,
+    project: Project,
+    clients: Clients<'a>,
+}
+
+fn check_projects(numbers: Range<u64>) {
+    let testbed = Testbed::<Lan<1>>::lan();
+    let internet = &Internet::for_lan(&testbed);
+    let [host] = &testbed.hosts;
+    testbed.router.sh("ip address add 2001:db8:50::1/64 dev lan nodad");
+    host.run(&format!("ip address add {}/64 dev eth0 nodad", HOST_ADDRESSES[1]));
+    host.run(&format!("heddle setup && {INSTALL_COMPOSE}"));
+    host.start_heddle();
+    host.start_docker();
+    let seed = env_number("HEDDLE_SEED", 67);
+    for number in numbers {
+        let random = &mut Random::new(Random::new(seed).next_u64() ^ number);
+        let project = Project::generate(number, random);
+        let (workload, others): (Vec<_>, Vec<_>) =
+            project.probes().into_iter().partition(|_| random.below(2) == 0);
+        let edit = [Edit::Mtu, Edit::Command, Edit::Driver][usize::try_from(number % 3).unwrap()];
+        println!("HEDDLE_SEED={seed}, {project:?}, {edit:?}, {workload:?}");
+        let clients = Clients { router: &testbed.router, services: BTreeMap::new() };
+        Deployment { host, internet, project, clients }.check(&workload, &others, edit);
+    }
+    host.remove_containers();
+}
+
+impl Deployment<'_> {
+    fn check(mut self, workload: &[Probe], others: &[Probe], edit: Edit) {
+        let name = self.project.name.clone();
+        self.host.run(&format!("mkdir /tmp/{name}"));
+        self.host.spawn("observe", &format!("heddle observe --project {name}"));
+        self.host.retry("grep VERDICT /var/log/observe");
+        self.up(None, None);
+        self.replies(workload);
+        self.run("heddle policy suggest --project $(basename $PWD) > rules.yaml");
+        self.host.kill_and_wait("observe", "TERM");
+        self.host.run("rm /var/log/observe");
+        let all = [workload, others].concat();
+        let expected = self.replies(&all);
+
+        self.up(Some("allow any"), None);
+        self.assert_replies(&all, &expected);
+
+        println!(
+            "{}",
+            self.run("mv rules.yaml compose.override.yaml && cat compose.override.yaml")
+        );
+        self.up(None, None);
+        self.assert_replies(workload, &expected);
+        self.assert_blocked_or_reported(others, false);
+
+        if edit == Edit::Driver {
+            self.run("docker compose down && sed -i 's/driver: heddle/driver: bridge/' compose.override.yaml");
+        }
+        self.up(None, Some(edit));
+        self.assert_blocked_or_reported(others, edit == Edit::Driver);
+        if edit == Edit::Command {
+            self.assert_replies(workload, &expected);
+        }
+        self.run("docker compose down");
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.host.run(&format!("cd /tmp/{} && {line}", self.project.name))
+    }
+
+    fn up(&mut self, acl: Option<&str>, edit: Option<Edit>) {
+        let path = format!("/tmp/{}/compose.yaml", self.project.name);
+        fs::write(self.host.path_via_proc(&path), self.project.to_yaml(acl, edit)).unwrap();
+        let resolver_id = || self.run(&format!("docker compose ps --quiet {RESOLVER}"));
+        let old_resolver = resolver_id();
+        self.run("docker compose up --detach");
+        let is_new_resolver = edit == Some(Edit::Mtu) || resolver_id() != old_resolver;
+        let names = self.project.services.iter().map(|service| service.name);
+        let namespaces =
+            concurrently(names, |name| (name, netns_of(self.host, &self.project.container(name))));
+        self.clients.services = namespaces.into_iter().collect();
+        for namespace in self.clients.services.values() {
+            wait_for_server(namespace, (ip("127.0.0.1"), 80));
+        }
+        if is_new_resolver {
+            self.internet.serve_dns(&self.clients.services[RESOLVER], ip("0.0.0.0"));
+        }
+    }
+
+    /// Without rules, every probe gets a reply.
+    fn replies(&self, probes: &[Probe]) -> Vec<String> {
+        let reply = |probe: &Probe| {
+            probe.run(&self.clients, TIMEOUT).unwrap_or_else(|| panic!("{probe:?}"))
+        };
+        probes.iter().map(reply).collect()
+    }
+
+    fn assert_replies(&self, probes: &[Probe], expected: &[String]) {
+        for (probe, expected) in probes.iter().zip(expected) {
+            assert_eq!(probe.run(&self.clients, TIMEOUT).as_ref(), Some(expected), "{probe:?}");
+        }
+    }
+
+    fn assert_blocked_or_reported(&self, probes: &[Probe], lacks_driver: bool) {
+        let output =
+            self.host.try_run(&format!("cd /tmp/{} && heddle policy check", self.project.name));
+        let report = String::from_utf8_lossy(&output.stdout);
+        let is_unconfined = |service: &str| lacks_driver || self.project.is_unconfined(service);
+        let mut services = self.project.services.iter();
+        let expects_findings = services.any(|service| is_unconfined(service.name));
+        assert_eq!(output.status.code(), Some(expects_findings.into()), "{output:?}");
+        let replies = concurrently(probes, |probe| probe.run(&self.clients, DENIAL_TIMEOUT));
+        for (probe, reply) in probes.iter().zip(replies) {
+            let is_reported = |service| {
+                is_unconfined(service) && report.contains(&self.project.container(service))
+            };
+            assert!(
+                reply.is_none() || probe.services().into_iter().any(is_reported),
+                "{probe:?}: {reply:?}\n{report}"
+            );
+        }
+    }
+}
