@@ -64,7 +64,7 @@ impl Daemon {
                 if let Some(reason) = port.and_then(Port::reason) {
                     json["waiting"] = reason.into();
                 }
-                if let Some(error) = self.switch().confinement_error(name) {
+                if let Some(error) = self.switch().start_error(name) {
                     json["unconfined"] = error.into();
                 }
                 json

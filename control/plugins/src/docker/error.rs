@@ -50,7 +50,7 @@ pub(super) enum DriverError {
     )]
     RulesNeedEngine,
     #[error(
-        "the container's rules cannot be enforced: {0}. Domain rules and rules in a swarm need Docker Engine 28 or later"
+        "the container's rules cannot be enforced: {0}. Rules in a swarm need Docker Engine 28 or later, and so do domain rules if the host's name server has a loopback address"
     )]
     Unconfined(String),
     #[error("Docker network {0} is unknown to heddle")]

@@ -22,6 +22,11 @@ use super::zone::Zones;
 
 /// The interval between scans for container namespaces while an expected namespace is missing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval while the namespace of a container of Docker Engine is missing. Before version 28,
+/// the engine creates it only shortly before the container's process starts.
+const URGENT_SCAN_INTERVAL: Duration = Duration::from_millis(5);
+/// The number of such scans after a change.
+const MAX_URGENT_SCANS: u32 = 2000;
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
@@ -52,6 +57,7 @@ pub(super) struct NetnsListeners {
     /// When opening the sockets last failed, for each namespace where it did.
     failed_at: HashMap<Identity, Duration>,
     next_scan: Duration,
+    urgent_scans_left: u32,
     store: DescriptorStore,
     /// Whether another process reads the sockets that come from the store.
     is_paused: bool,
@@ -95,6 +101,7 @@ impl NetnsListeners {
     /// Makes the next scan apply a change of [`DnsAccess`].
     pub(super) fn follow_access(&mut self) {
         self.next_scan = Duration::ZERO;
+        self.urgent_scans_left = MAX_URGENT_SCANS;
         self.intercepts_engines = true;
     }
 
@@ -194,6 +201,9 @@ impl NetnsListeners {
         let candidates = self.candidates(now);
         self.intercepts_engines = candidates.iter().any(|candidate| candidate.has_engine);
         let paths = Vec::from_iter(candidates.iter().map(|candidate| candidate.paths[0].clone()));
+        let engine_candidates = candidates.iter().filter(|candidate| candidate.has_engine);
+        let mut missing_paths =
+            HashSet::<_>::from_iter(engine_candidates.map(|candidate| candidate.paths[0].clone()));
         let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
         let all_netns_exist = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(candidates, netns_ids, zones);
@@ -218,14 +228,18 @@ impl NetnsListeners {
             if let Some(listener) =
                 self.ids_by_netns.get(&id).and_then(|n| self.listeners_by_id.get_mut(n))
             {
+                wanted.paths.iter().for_each(|path| _ = missing_paths.remove(path));
                 listener.scope = wanted.scope;
                 listener.paths = wanted.paths;
                 listener.update_guard(helper, &self.access);
             }
         }
         let pause = pause_after_scan(started_at.elapsed());
+        self.urgent_scans_left = self.urgent_scans_left.saturating_sub(1);
+        let is_urgent = !missing_paths.is_empty() && self.urgent_scans_left > 0;
         self.next_scan = match opened_count {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
+            _ if is_urgent => now + URGENT_SCAN_INTERVAL + 2 * started_at.elapsed(),
             0 if all_netns_exist => now + IDLE_SCAN_INTERVAL.max(pause),
             _ => now + SCAN_INTERVAL.max(pause),
         };

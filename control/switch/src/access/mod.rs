@@ -15,6 +15,7 @@ use dataplane::ids::PortId;
 use model::access::Member;
 use model::{Change, Endpoint, Model};
 use pipelines::tables::policy::Binding;
+use protocols::dns::ResolvConf;
 
 use crate::compile::policy;
 use crate::{Switch, SwitchError};
@@ -93,13 +94,34 @@ impl Switch {
 
     /// Why an endpoint's container cannot be confined as its policy asks.
     pub fn confinement_error(&self, endpoint: &str) -> Option<String> {
-        let dns_error = self.plane.dns_server().access().lock().interception_error(endpoint);
-        let dns_error =
-            dns_error.map(|error| format!("heddle cannot filter its DNS queries: {error}"));
-        let device_error = self.access.swarm_devices.error(endpoint);
-        dns_error.or(device_error.map(|error| {
-            format!("heddle cannot close its devices in the swarm's networks: {error}")
-        }))
+        self.dns_error(endpoint).or_else(|| self.device_error(endpoint))
+    }
+
+    /// Like [`Self::confinement_error`], for a container that is about to start.
+    ///
+    /// Docker Engine before version 28 creates the namespace later. Until heddle has found that,
+    /// the rules apply to the engine's queries, except to those for a server on the host's loopback
+    /// device.
+    pub fn start_error(&self, endpoint: &str) -> Option<String> {
+        let has_only_remote_servers = || {
+            ResolvConf::read(ResolvConf::PATH)
+                .is_ok_and(|conf| conf.servers.iter().all(|server| !server.ip().is_loopback()))
+        };
+        let is_temporary = || {
+            self.plane.dns_server().access().lock().awaits_namespace(endpoint)
+                && has_only_remote_servers()
+        };
+        self.dns_error(endpoint).filter(|_| !is_temporary()).or_else(|| self.device_error(endpoint))
+    }
+
+    fn dns_error(&self, endpoint: &str) -> Option<String> {
+        let error = self.plane.dns_server().access().lock().interception_error(endpoint)?;
+        Some(format!("heddle cannot filter its DNS queries: {error}"))
+    }
+
+    fn device_error(&self, endpoint: &str) -> Option<String> {
+        let error = self.access.swarm_devices.error(endpoint)?;
+        Some(format!("heddle cannot close its devices in the swarm's networks: {error}"))
     }
 
     /// Applies `changes` to all that has to precede the tables of `next`.

@@ -171,6 +171,14 @@ fn check_resolvers(host: &Machine) {
     host.spawn("stub", "dnsmasq -k -C /dev/null -R -z -a 127.0.0.53 -S 192.0.2.1");
     host.run("echo nameserver 127.0.0.53 > /etc/resolv.conf");
     host.retry("getent hosts example.org");
+    if host.run("docker version --format '{{.Server.Version}}'").as_str() < "28" {
+        let run =
+            "docker run --rm --network 'name=net,driver-opt=acl=allow to domain:a.org' web true";
+        assert_contains(&host.error_of(run), "loopback address");
+        host.run("echo nameserver 192.0.2.1 > /etc/resolv.conf");
+        host.kill_and_wait("heddle", "TERM");
+        host.start_heddle();
+    }
     host.run("docker run -d --name peer --hostname peer --network net web");
     let network = "--network 'name=net,driver-opt=acl=allow tcp to domain:*.example.org port 80; allow tcp to peer'";
     let script =

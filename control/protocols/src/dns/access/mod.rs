@@ -185,6 +185,12 @@ impl Registry {
         )
     }
 
+    /// Whether heddle has not found the namespace of an endpoint's container yet.
+    pub fn awaits_namespace(&self, endpoint: &str) -> bool {
+        let netns = self.clients.get(endpoint).and_then(|client| client.netns.as_ref());
+        netns.is_some_and(|netns| !self.interceptions.contains_key(netns))
+    }
+
     /// The names that an endpoint has resolved to an address, the latest first.
     pub fn names_of(&self, endpoint: &str, address: IpAddr) -> Vec<String> {
         self.clients
