@@ -100,7 +100,7 @@ fn deployment(rules: &str) -> Deployment {
     let facts = DeployedNetwork {
         key: Some("back".into()),
         driver: Some("heddle".into()),
-        rules: Vec::new(),
+        existing: ExistingRules::default(),
     };
     let rules = config::policy::AccessRule::parse_list(rules).ok();
     let rules = rules

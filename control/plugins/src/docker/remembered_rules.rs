@@ -199,12 +199,10 @@ impl Driver {
         if candidates.is_empty() {
             return Ok(Keys::new());
         }
-        let filters_dns = candidates.iter().any(|(_, attachment)| attachment.restricts_names());
-        let options = [
-            ("acl", json!(WAITING_RULES)),
-            ("acl_audit", false.into()),
-            ("dns_filter", filters_dns.into()),
-        ];
+        let mut options = vec![("acl", json!(WAITING_RULES)), ("acl_audit", false.into())];
+        if candidates.iter().any(|(_, attachment)| attachment.restricts_names()) {
+            options.push(("dns_filter", true.into()));
+        }
         Ok(acl::endpoint_keys(options, Scope::Container))
     }
 }

@@ -7,6 +7,7 @@ mod forwarding;
 mod held;
 mod recovery;
 mod relay;
+mod replies;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap};
@@ -28,7 +29,7 @@ use self::connections::ClientConnection;
 use self::engine::EngineQueries;
 use self::held::HeldQueries;
 use self::relay::Relay;
-use super::access::{DnsAccess, Querier, Source, name_text};
+use super::access::{DnsAccess, Querier, name_text};
 use super::answer::{answer, nxdomain};
 use super::engine_resolver::RELAY_ADDRESS;
 use super::fair_queue::FairQueue;
@@ -36,9 +37,7 @@ use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::host_servers::HostServers;
 use super::journal::{self, Journal};
-use super::message::{
-    InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response, ServerFlags,
-};
+use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
 use super::netns_listeners::NetnsListeners;
 use super::random::RandomPool;
 use super::resolv::SystemResolvers;
@@ -475,60 +474,6 @@ impl Server {
         let mut access = self.access.lock();
         access.log_if_denied(querier, name);
         access.forwards(querier, name)
-    }
-
-    /// Completes a forwarded query: closes its upstream sockets and sends the response to the
-    /// waiting clients.
-    fn finish_query(
-        &mut self,
-        query_id: u64,
-        waiters: Vec<PendingRequest>,
-        response: &Response,
-        flags: Option<ServerFlags>,
-    ) {
-        self.sockets.close(query_id);
-        self.relays.remove(&query_id);
-        self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
-        self.reply_with_flags(waiters, response, flags);
-    }
-
-    fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        self.reply_with_flags(waiters, response, None);
-    }
-
-    fn reply_with_flags(
-        &mut self,
-        waiters: Vec<PendingRequest>,
-        response: &Response,
-        flags: Option<ServerFlags>,
-    ) {
-        for PendingRequest { request, recipient, querier, .. } in waiters {
-            if !querier.is_unrestricted() {
-                let name = &name_text(&request.question.name);
-                let mut access = self.access.lock();
-                access.record(&querier, name, response, Source::Upstream);
-                access.log_if_resolved(&querier, name, response);
-            }
-            self.reply(recipient, request.respond_with(response, flags));
-        }
-        self.dns_channel.answers.ring();
-    }
-
-    fn reply(&mut self, recipient: Recipient, message: Vec<u8>) {
-        let is_sent = match recipient {
-            Recipient::Gateway(visitor) => {
-                let response = GatewayMessage { visitor, message };
-                self.dns_channel.answers.push_from(visitor.sender_key(), response).is_ok()
-            }
-            Recipient::Datagram(container, client) => {
-                let listener = self.listeners.find(container);
-                listener.is_some_and(|listener| listener.sockets.send_to(&message, client).is_ok())
-            }
-            Recipient::Connection(connection) => self.write_connection(connection, &message),
-        };
-        if !is_sent {
-            self.counters.lost.add(1);
-        }
     }
 }
 

@@ -7,7 +7,6 @@ use std::{fs, io};
 
 use clap::Args;
 use client::Client;
-use config::policy::AccessRule;
 use dataplane::columns::escape_controls;
 use diagnostics::connections::{self, Deployment, ExistingRules};
 use switch::access::log::EndpointSummary;
@@ -118,7 +117,7 @@ fn add_engine_networks(
         is_stack |= found.is_of_stack();
         let network = deployment.networks.entry(name.clone()).or_default();
         network.key = found.key().map(str::to_owned);
-        network.rules = parse(&Rules::of_options(&found.options.unwrap_or_default()), name)?;
+        network.existing = parse(&Rules::of_options(&found.options.unwrap_or_default()), name)?;
         network.driver = Some(found.driver);
     }
     Ok(is_stack)
@@ -133,7 +132,7 @@ fn add_file(deployment: &mut Deployment, project: &Project) -> Result<(), Failur
         network.driver = driver.filter(|_| !declared.external);
         let rules = Rules::of_options(&declared.driver_opts);
         if rules.has_acl() {
-            network.rules = parse(&rules, &declared.name)?;
+            network.existing = parse(&rules, &declared.name)?;
         }
     }
     for (name, service) in &project.services {
@@ -160,16 +159,18 @@ fn add_rules(
     rules: &Rules,
 ) -> Result<(), Failure> {
     if rules.has_acl() {
-        let mut existing = ExistingRules::default();
-        existing.rules = parse(rules, service)?;
-        existing.filters_dns = rules.dns_filter;
+        let existing = parse(rules, service)?;
         deployment.rules.insert((service.to_owned(), network.to_owned()), existing);
     }
     Ok(())
 }
 
-fn parse(rules: &Rules, owner: &str) -> Result<Vec<AccessRule>, Failure> {
-    rules.parse().map_err(|error| Failure::wrong(format!("a rule of {owner} is invalid: {error}")))
+fn parse(rules: &Rules, owner: &str) -> Result<ExistingRules, Failure> {
+    let to_failure = |error| Failure::wrong(format!("a rule of {owner} is invalid: {error}"));
+    let mut existing = ExistingRules::default();
+    existing.rules = rules.parse().map_err(to_failure)?;
+    existing.filters_dns = rules.dns_filter;
+    Ok(existing)
 }
 
 fn write(path: &Path, rules: &str, is_stack: bool) -> Result<(), Failure> {

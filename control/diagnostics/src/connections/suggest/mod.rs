@@ -46,10 +46,10 @@ pub struct DeployedNetwork {
     /// Its driver, if the project creates it.
     pub driver: Option<String>,
     /// Its own rules.
-    pub rules: Vec<AccessRule>,
+    pub existing: ExistingRules,
 }
 
-/// The rules of a service in one network.
+/// The rules of a network, or of a service in one.
 #[derive(Debug, Default, Clone)]
 #[non_exhaustive]
 pub struct ExistingRules {
@@ -101,7 +101,7 @@ pub fn suggest(
         });
     }
     for networks in services.values_mut() {
-        needs::complete_dns(networks);
+        needs::complete_dns(networks, deployment);
     }
     let declared = deployment.services.iter().flat_map(BTreeMap::keys);
     let unseen_services =

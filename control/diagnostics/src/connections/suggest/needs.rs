@@ -7,7 +7,7 @@ use config::policy::{AccessRule, Domain, Subject};
 use switch::access::log::{Party, PartyKind, Relation, Verdict};
 
 use super::yaml::quoted;
-use super::{ExistingRules, service_in};
+use super::{Deployment, ExistingRules, service_in};
 
 /// The number of names below one domain from which a comment offers the wildcard.
 const MIN_WILDCARD_NAMES: usize = 3;
@@ -29,12 +29,17 @@ pub(super) struct Needs {
 
 /// Decides whether a service gets a DNS filter, and lets all names that it has resolved pass that.
 /// A rule in any of its networks allows a name.
-pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>) {
+pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>, deployment: &Deployment) {
     let rules = Vec::from_iter(networks.values().flat_map(Needs::rules));
     let domains = Vec::from_iter(rules.iter().filter_map(allowed_domain));
     let has_rules = networks.values().any(|needs| !needs.existing.rules.is_empty());
     let has_filter = if has_rules {
-        networks.values().any(|needs| needs.existing.has_filter())
+        networks.iter().any(|(name, needs)| {
+            let network = deployment.networks.get(*name);
+            let inherits_filter = needs.existing.filters_dns.is_none()
+                && network.is_some_and(|network| network.existing.has_filter());
+            inherits_filter || needs.existing.has_filter()
+        })
     } else {
         !domains.is_empty() || networks.values().all(|needs| !needs.has_unnamed_address)
     };

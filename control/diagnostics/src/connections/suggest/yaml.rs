@@ -82,9 +82,12 @@ impl File<'_> {
             };
             let heading = heading.take().unwrap_or_default();
             writeln!(f, "{heading}  {}:\n    driver: {}", key(own_key), key(driver))?;
-            if !network.rules.is_empty() || !self.is_audit && self.has_all_services(name) {
+            if !network.existing.rules.is_empty() || !self.is_audit && self.has_all_services(name) {
                 writeln!(f, "    driver_opts:")?;
-                write_acl(f, "      ", &network.rules)?;
+                write_acl(f, "      ", &network.existing.rules)?;
+                if let Some(filters_dns) = network.existing.filters_dns {
+                    writeln!(f, "      dns_filter: \"{filters_dns}\"")?;
+                }
             }
         }
         Ok(())

@@ -114,3 +114,25 @@ pub(super) fn bind_in(
     let result = helper.ask(move || Netns::open(path)?.within(|| UdpSocket::bind(address)))?;
     result.map_err(io::Error::other)?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_that_no_worker_has_delivered_moves_a_filtered_query_to_the_host() {
+        for is_enforced in [false, true] {
+            let mut querier = Querier::default();
+            querier.is_enforced = is_enforced;
+            let netns = Some("container".to_owned());
+            let mut relay =
+                Relay { querier, netns, asked_from_host: BTreeSet::new(), lookups: Vec::new() };
+            assert_eq!(relay.verify(0, b"forged"), !is_enforced);
+            assert_eq!(
+                [0, 1].map(|upstream| relay.netns_for(upstream).is_some()),
+                [!is_enforced, true]
+            );
+            assert!(relay.verify(0, b"from the host's socket"));
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Sends responses to the clients that wait for them.
+
+use hickory_proto::op::ResponseCode;
+
+use super::{PendingRequest, Recipient, Server};
+use crate::dns::access::{Source, name_text};
+use crate::dns::gateway_channel::GatewayMessage;
+use crate::dns::message::{Response, ServerFlags};
+
+impl Server {
+    /// Completes a forwarded query: closes its upstream sockets and sends the response to the
+    /// waiting clients.
+    pub(super) fn finish_query(
+        &mut self,
+        query_id: u64,
+        waiters: Vec<PendingRequest>,
+        response: &Response,
+        flags: Option<ServerFlags>,
+    ) {
+        self.sockets.close(query_id);
+        self.relays.remove(&query_id);
+        self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
+        self.reply_with_flags(waiters, response, flags);
+    }
+
+    pub(super) fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
+        self.reply_with_flags(waiters, response, None);
+    }
+
+    fn reply_with_flags(
+        &mut self,
+        waiters: Vec<PendingRequest>,
+        response: &Response,
+        flags: Option<ServerFlags>,
+    ) {
+        for PendingRequest { request, recipient, querier, .. } in waiters {
+            if !querier.is_unrestricted() {
+                let name = &name_text(&request.question.name);
+                let mut access = self.access.lock();
+                access.record(&querier, name, response, Source::Upstream);
+                access.log_if_resolved(&querier, name, response);
+            }
+            self.reply(recipient, request.respond_with(response, flags));
+        }
+        self.dns_channel.answers.ring();
+    }
+
+    pub(super) fn reply(&mut self, recipient: Recipient, message: Vec<u8>) {
+        let is_sent = match recipient {
+            Recipient::Gateway(visitor) => {
+                let response = GatewayMessage { visitor, message };
+                self.dns_channel.answers.push_from(visitor.sender_key(), response).is_ok()
+            }
+            Recipient::Datagram(container, client) => {
+                let listener = self.listeners.find(container);
+                listener.is_some_and(|listener| listener.sockets.send_to(&message, client).is_ok())
+            }
+            Recipient::Connection(connection) => self.write_connection(connection, &message),
+        };
+        if !is_sent {
+            self.counters.lost.add(1);
+        }
+    }
+}
