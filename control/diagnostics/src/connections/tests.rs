@@ -109,6 +109,7 @@ fn deployment(rules: &str) -> Deployment {
         services: Some(services.into()),
         networks: [(network(), facts)].into(),
         rules: rules.into_iter().collect(),
+        is_stack: false,
     }
 }
 
@@ -146,6 +147,16 @@ fn a_network_is_closed_only_if_every_service_gets_rules() {
         suggested_lines(&[api(), endpoint("db", true, &[]), endpoint("removed", true, &[])], "");
     assert!(text.ends_with("driver: heddle|driver_opts:|acl: deny any"), "{text}");
     assert!(!text.contains("removed"), "{text}");
+}
+
+#[test]
+fn a_suggestion_for_a_stack_replaces_no_network() {
+    let stack = Deployment { is_stack: true, ..deployment("") };
+    let endpoints = [endpoint("api", true, &[]), endpoint("db", true, &[])];
+    let text = suggest(&endpoints, &stack, false).unwrap().text;
+    let networks = "\n# networks:\n#   back:\n#     driver: heddle\n#     driver_opts:\n#       acl: deny any\n";
+    assert!(text.ends_with(networks), "{text}");
+    assert!(text.contains("Copy these keys into the stack file"), "{text}");
 }
 
 #[test]

@@ -66,10 +66,6 @@ impl EngineNetwork {
         LABELS.iter().any(|[label, _]| self.label(label) == Some(project))
     }
 
-    pub(super) fn is_of_stack(&self) -> bool {
-        self.label(STACK_LABEL).is_some()
-    }
-
     /// Its key in the file of its Compose project.
     pub(super) fn key(&self) -> Option<&str> {
         self.label("com.docker.compose.network")
@@ -118,6 +114,13 @@ pub(super) fn running_containers(project: &str) -> Result<Vec<Container>, Failur
         }
     }
     Ok(containers.into_iter().map(|(name, service)| Container { name, service }).collect())
+}
+
+/// Whether this host has a task of a stack of that name. False if the engine cannot be asked.
+pub(super) fn has_stack_tasks(name: &str) -> bool {
+    let mut command = Command::new("docker");
+    command.args(["ps", "--all", "--quiet", "--filter", &format!("label={STACK_LABEL}={name}")]);
+    stdout_of(&mut command, "docker ps").is_ok_and(|ids| !ids.is_empty())
 }
 
 /// `None` if the engine has no such network, or cannot be asked.

@@ -17,6 +17,8 @@ use super::override_file;
 use super::rules::Rules;
 use crate::cli::{Failure, print};
 
+const SWARM_DRIVER: &str = "heddle:swarm";
+
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
     /// Make the rules only report what they would deny.
@@ -40,12 +42,21 @@ pub(in crate::cli) fn run(
     let path = options.write.clone().map(|path| path.unwrap_or_else(override_file::default_path));
     let mut deployment = Deployment::default();
     add_enforced_rules(&mut deployment, client, name)?;
-    let is_stack = add_engine_networks(&mut deployment, name, endpoints)?;
+    add_engine_networks(&mut deployment, name, endpoints)?;
     match resolve_files(options, path.as_deref(), name, endpoints) {
         Ok(project) => add_file(&mut deployment, &project)?,
         // Without the file, the rules that it has would be replaced.
         Err(error) if path.is_some() || !options.compose_files.is_empty() => return Err(error),
         Err(error) => warn(&format!("the project's file was not read: {error}")),
+    }
+    let mut drivers = deployment.networks.values().filter_map(|network| network.driver.as_deref());
+    deployment.is_stack =
+        drivers.any(|driver| driver == SWARM_DRIVER) || compose::has_stack_tasks(name);
+    if deployment.is_stack && path.is_some() {
+        return Err(Failure::failed(
+            "`docker stack deploy` does not merge rules from an override file; leave out --write, \
+             and copy the rules into the stack file",
+        ));
     }
     let suggestion =
         connections::suggest(endpoints, &deployment, options.audit).map_err(Failure::from_error)?;
@@ -53,7 +64,7 @@ pub(in crate::cli) fn run(
         warn(&format!("service {service} was not observed, and gets no rules"));
     }
     match path {
-        Some(path) => write(&path, &suggestion.text, is_stack),
+        Some(path) => write(&path, &suggestion.text),
         None => print(suggestion.text),
     }
 }
@@ -101,26 +112,23 @@ fn add_enforced_rules(
     Ok(())
 }
 
-/// Returns whether the project is a stack.
 fn add_engine_networks(
     deployment: &mut Deployment,
     project: &str,
     endpoints: &[EndpointSummary],
-) -> Result<bool, Failure> {
+) -> Result<(), Failure> {
     let endpoints = endpoints.iter().filter(|endpoint| endpoint.at.container.project.is_some());
-    let mut is_stack = false;
     for name in BTreeSet::from_iter(endpoints.map(|endpoint| &endpoint.at.network)) {
         let Some(found) = compose::inspect_network(name).filter(|found| found.belongs_to(project))
         else {
             continue;
         };
-        is_stack |= found.is_of_stack();
         let network = deployment.networks.entry(name.clone()).or_default();
         network.key = found.key().map(str::to_owned);
         network.existing = parse(&Rules::of_options(&found.options.unwrap_or_default()), name)?;
         network.driver = Some(found.driver);
     }
-    Ok(is_stack)
+    Ok(())
 }
 
 /// What the file says replaces what is in force.
@@ -173,17 +181,12 @@ fn parse(rules: &Rules, owner: &str) -> Result<ExistingRules, Failure> {
     Ok(existing)
 }
 
-fn write(path: &Path, rules: &str, is_stack: bool) -> Result<(), Failure> {
+fn write(path: &Path, rules: &str) -> Result<(), Failure> {
     let old_text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text.map_err(|error| Failure::of_file(path, error))?,
     };
     let users_part = override_file::users_part(&old_text);
-    if is_stack && !users_part.trim().is_empty() {
-        let reason = "`docker stack deploy` reads one document of a file, so the rules need their own; \
-                      add this file with --file, and name a new one with --write=FILE";
-        return Err(Failure::of_file(path, reason));
-    }
     let text = override_file::with_rules(users_part, rules);
     fs::write(path, text).map_err(|error| Failure::of_file(path, error))?;
     print(format!("wrote {}", path.display()))

@@ -35,6 +35,8 @@ pub struct Deployment {
     pub networks: BTreeMap<String, DeployedNetwork>,
     /// The rules that exist, by service and by the engine's name for the network.
     pub rules: BTreeMap<(String, String), ExistingRules>,
+    /// Whether `docker stack deploy` reads the file, which merges files unlike Compose.
+    pub is_stack: bool,
 }
 
 /// A network that a project uses.

@@ -1,6 +1,6 @@
 //! Writes suggested rules as a Compose file.
 
-use std::fmt::{self, Formatter};
+use std::fmt::{self, Formatter, Write};
 
 use config::container::is_engine_name;
 use config::policy::AccessRule;
@@ -29,6 +29,13 @@ impl fmt::Display for File<'_> {
         for service in self.unseen_services {
             writeln!(f, "# Service {} was not observed, and gets no rules.", quoted(service))?;
         }
+        if self.deployment.is_stack {
+            writeln!(
+                f,
+                "# Copy these keys into the stack file. `docker stack deploy` ignores a second file's"
+            )?;
+            writeln!(f, "# rules for a service's network that has keys in the first.")?;
+        }
         writeln!(f, "services:")?;
         for (service, networks) in self.services {
             writeln!(f, "  {}:\n    networks:", key(service))?;
@@ -36,7 +43,11 @@ impl fmt::Display for File<'_> {
                 self.write_attachment(f, network, needs)?;
             }
         }
-        self.write_networks(f)
+        let mut networks = String::new();
+        self.write_networks(&mut networks)?;
+        // In a stack's second file, an entry would replace the network's name, subnet and options.
+        let prefix = if self.deployment.is_stack { "# " } else { "" };
+        networks.lines().try_for_each(|line| writeln!(f, "{prefix}{line}"))
     }
 }
 
@@ -71,7 +82,7 @@ impl File<'_> {
     }
 
     /// Writes the project's own networks. With another driver, the rules would be ignored.
-    fn write_networks(&self, f: &mut Formatter<'_>) -> fmt::Result {
+    fn write_networks(&self, f: &mut impl Write) -> fmt::Result {
         let mut heading = Some("networks:\n");
         for (name, network) in &self.deployment.networks {
             let is_used =
@@ -110,7 +121,7 @@ impl File<'_> {
 }
 
 /// Without rules, it denies everything.
-fn write_acl(f: &mut Formatter<'_>, indent: &str, rules: &[AccessRule]) -> fmt::Result {
+fn write_acl(f: &mut impl Write, indent: &str, rules: &[AccessRule]) -> fmt::Result {
     match rules {
         [] => writeln!(f, "{indent}acl: deny any"),
         [rule] if rule.is_unconditional() => writeln!(f, "{indent}acl: {rule}"),
