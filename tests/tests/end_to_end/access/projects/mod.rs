@@ -1,5 +1,5 @@
-//! Generated Compose projects, with own name servers, IPv6 clients and mixed drivers. Three
-//! properties hold for each:
+//! Generated Compose projects and stacks, with own name servers, IPv6 clients and mixed drivers.
+//! Three properties hold for each:
 //!
 //! 1. With `allow any`, every connection and DNS response equals that without rules.
 //! 2. An observed workload passes under the suggested rules.
@@ -10,6 +10,7 @@
 
 mod probe;
 mod project;
+mod stack;
 
 use std::ops::Range;
 
@@ -19,14 +20,18 @@ use super::docker::netns_of;
 use super::internet::Internet;
 use crate::docker_hosts::INSTALL_COMPOSE;
 use probe::{Clients, DENIAL_TIMEOUT, HOST_ADDRESSES, Probe};
-use project::{Edit, Project, RESOLVER};
+use project::{Edit, Format, Project, RESOLVER};
 
 test_cases! {
-    one_project: check_projects(0..1),
+    one_project: check_projects(Format::Compose, 0..1),
     #[ignore = "it takes minutes: tests/run projects"]
-    first_projects: check_projects(1..7),
+    first_projects: check_projects(Format::Compose, 1..7),
     #[ignore = "it takes minutes: tests/run projects"]
-    further_projects: check_projects(7..13),
+    further_projects: check_projects(Format::Compose, 7..13),
+    #[ignore = "it takes minutes: tests/run projects"]
+    first_stacks: check_projects(Format::Stack, 0..4),
+    #[ignore = "it takes minutes: tests/run projects"]
+    further_stacks: check_projects(Format::Stack, 4..8),
 }
 
 struct Deployment<'a> {
@@ -34,9 +39,11 @@ struct Deployment<'a> {
     internet: &'a Internet,
     project: Project,
     clients: Clients<'a>,
+    /// How often the stack has been deployed.
+    deployments: u32,
 }
 
-fn check_projects(numbers: Range<u64>) {
+fn check_projects(format: Format, numbers: Range<u64>) {
     let testbed = Testbed::<Lan<1>>::lan();
     let internet = &Internet::for_lan(&testbed);
     let [host] = &testbed.hosts;
@@ -45,16 +52,27 @@ fn check_projects(numbers: Range<u64>) {
     host.run(&format!("heddle setup && {INSTALL_COMPOSE}"));
     host.start_heddle();
     host.start_docker();
+    if format == Format::Stack {
+        host.retry("docker plugin ls | grep true");
+        host.run(&format!("docker swarm init --advertise-addr {}", HOST_ADDRESSES[0]));
+        host.retry("heddle cluster status --json | grep '\"alive\"'");
+    }
     let seed = env_number("HEDDLE_SEED", 67);
     for number in numbers {
         let random = &mut Random::new(Random::new(seed).next_u64() ^ number);
-        let project = Project::generate(number, random);
+        let project = Project::generate(format, number, random);
         let (workload, others): (Vec<_>, Vec<_>) =
             project.probes().into_iter().partition(|_| random.below(2) == 0);
-        let edit = [Edit::Mtu, Edit::Command, Edit::Driver][usize::try_from(number % 3).unwrap()];
+        let edits = format.edits();
+        let edit = edits[usize::try_from(number).unwrap() % edits.len()];
         println!("HEDDLE_SEED={seed}, {project:?}, {edit:?}, {workload:?}");
-        let clients = Clients { router: &testbed.router, services: BTreeMap::new() };
-        Deployment { host, internet, project, clients }.check(&workload, &others, edit);
+        let clients = Clients {
+            router: &testbed.router,
+            services: BTreeMap::new(),
+            task_addresses: BTreeMap::new(),
+        };
+        Deployment { host, internet, project, clients, deployments: 0 }
+            .check(&workload, &others, edit);
     }
     host.remove_containers();
 }
@@ -65,9 +83,12 @@ impl Deployment<'_> {
         self.host.run(&format!("mkdir /tmp/{name}"));
         self.host.spawn("observe", &format!("heddle observe --project {name}"));
         self.host.retry("grep VERDICT /var/log/observe");
+        if self.project.format == Format::Stack {
+            self.create_stack();
+        }
         self.up(None, None);
         self.replies(workload);
-        self.run("heddle policy suggest --project $(basename $PWD) > rules.yaml");
+        self.run(&format!("heddle policy suggest --project {name} > rules.yaml"));
         self.host.kill_and_wait("observe", "TERM");
         self.host.run("rm /var/log/observe");
         let all = [workload, others].concat();
@@ -84,28 +105,44 @@ impl Deployment<'_> {
         self.assert_replies(workload, &expected);
         self.assert_blocked_or_reported(others, false);
 
-        if edit == Edit::Driver {
-            self.run("docker compose down && sed -i 's/driver: heddle/driver: bridge/' compose.override.yaml");
+        let lacks_driver = edit == Edit::Driver;
+        if lacks_driver {
+            self.down();
+            self.run("sed -i 's/driver: heddle/driver: bridge/' compose.override.yaml");
         }
         self.up(None, Some(edit));
-        self.assert_blocked_or_reported(others, edit == Edit::Driver);
+        self.assert_blocked_or_reported(others, lacks_driver);
         if edit == Edit::Command {
             self.assert_replies(workload, &expected);
         }
-        self.run("docker compose down");
+        self.down();
+    }
+
+    fn down(&self) {
+        match self.project.format {
+            Format::Compose => drop(self.run("docker compose down")),
+            Format::Stack => self.remove_stack(),
+        }
     }
 
     fn run(&self, line: &str) -> String {
         self.host.run(&format!("cd /tmp/{} && {line}", self.project.name))
     }
 
-    fn up(&mut self, acl: Option<&str>, edit: Option<Edit>) {
+    fn write_file(&self, acl: Option<&str>, edit: Option<Edit>) {
         let path = format!("/tmp/{}/compose.yaml", self.project.name);
         fs::write(self.host.path_via_proc(&path), self.project.to_yaml(acl, edit)).unwrap();
-        let resolver_id = || self.run(&format!("docker compose ps --quiet {RESOLVER}"));
-        let old_resolver = resolver_id();
-        self.run("docker compose up --detach");
-        let is_new_resolver = edit == Some(Edit::Mtu) || resolver_id() != old_resolver;
+    }
+
+    fn up(&mut self, acl: Option<&str>, edit: Option<Edit>) {
+        self.write_file(acl, edit);
+        let is_new_resolver = match self.project.format {
+            Format::Compose => self.compose_up() || edit == Some(Edit::Mtu),
+            Format::Stack => {
+                self.deploy_stack();
+                true
+            }
+        };
         let names = self.project.services.iter().map(|service| service.name);
         let namespaces =
             concurrently(names, |name| (name, netns_of(self.host, &self.project.container(name))));
@@ -116,6 +153,14 @@ impl Deployment<'_> {
         if is_new_resolver {
             self.internet.serve_dns(&self.clients.services[RESOLVER], ip("0.0.0.0"));
         }
+    }
+
+    /// Returns whether the resolver's container is new.
+    fn compose_up(&self) -> bool {
+        let resolver_id = || self.run(&format!("docker compose ps --quiet {RESOLVER}"));
+        let old_resolver = resolver_id();
+        self.run("docker compose up --detach");
+        resolver_id() != old_resolver
     }
 
     /// Without rules, every probe gets a reply.

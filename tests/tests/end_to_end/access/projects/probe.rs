@@ -36,6 +36,21 @@ pub(super) enum Probe {
 pub(super) struct Clients<'a> {
     pub(super) router: &'a Container,
     pub(super) services: BTreeMap<&'static str, Netns>,
+    /// The services of a stack's tasks, whose addresses change with each deployment.
+    pub(super) task_addresses: BTreeMap<String, &'static str>,
+}
+
+impl Clients<'_> {
+    fn name_tasks(&self, reply: &str) -> String {
+        let is_separator = |character: char| character != '.' && !character.is_ascii_digit();
+        let name = |part: &str| {
+            let address = part.trim_end_matches(is_separator);
+            self.task_addresses
+                .get(address)
+                .map_or(part.to_owned(), |service| part.replace(address, service))
+        };
+        reply.split_inclusive(is_separator).map(name).collect()
+    }
 }
 
 impl Probe {
@@ -50,6 +65,10 @@ impl Probe {
 
     /// Describes the reply; `None` if there is none, or the name does not exist.
     pub(super) fn run(self, clients: &Clients<'_>, timeout: Duration) -> Option<String> {
+        self.reply(clients, timeout).map(|reply| clients.name_tasks(&reply))
+    }
+
+    fn reply(self, clients: &Clients<'_>, timeout: Duration) -> Option<String> {
         match self {
             Self::Connect { client, server, port } => {
                 let client = &clients.services[client];

@@ -1,4 +1,4 @@
-//! Generates a Compose project, and what its containers and clients try to do.
+//! Generates a Compose project or a stack, and what its containers and clients try to do.
 
 use hickory_proto::rr::RecordType;
 use tests::prelude::*;
@@ -13,9 +13,18 @@ const FIRST_PUBLISHED: u16 = 8080;
 #[derive(Debug)]
 pub(super) struct Project {
     pub(super) name: String,
+    pub(super) format: Format,
     number: u64,
     has_ipv6: bool,
+    /// The address of the service [`RESOLVER`]. A stack has no tasks until it is known.
+    pub(super) resolver_address: Option<IpAddr>,
     pub(super) services: Vec<Service>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Format {
+    Compose,
+    Stack,
 }
 
 #[derive(Debug)]
@@ -38,7 +47,7 @@ enum NameServer {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum SecondNetwork {
     Heddle,
-    Bridge,
+    Docker,
 }
 
 /// A change of the file after its rules are in force.
@@ -49,10 +58,34 @@ pub(super) enum Edit {
     Driver,
 }
 
+impl Format {
+    /// A deployment changes no network of a stack.
+    pub(super) fn edits(self) -> &'static [Edit] {
+        match self {
+            Self::Compose => &[Edit::Mtu, Edit::Command, Edit::Driver],
+            Self::Stack => &[Edit::Command],
+        }
+    }
+
+    fn heddle_driver(self) -> &'static str {
+        match self {
+            Self::Compose => "heddle",
+            Self::Stack => "heddle:swarm",
+        }
+    }
+
+    fn docker_driver(self) -> &'static str {
+        match self {
+            Self::Compose => "bridge",
+            Self::Stack => "overlay",
+        }
+    }
+}
+
 impl Project {
-    pub(super) fn generate(number: u64, random: &mut Random) -> Self {
+    pub(super) fn generate(format: Format, number: u64, random: &mut Random) -> Self {
         let kind =
-            random.choose(&[SecondNetwork::Heddle, SecondNetwork::Heddle, SecondNetwork::Bridge]);
+            random.choose(&[SecondNetwork::Heddle, SecondNetwork::Heddle, SecondNetwork::Docker]);
         let mut name_servers = [NameServer::OfHost, NameServer::InLan, NameServer::OfProject];
         name_servers.rotate_left(random.below(NAMES.len()));
         let mut services = Vec::new();
@@ -66,23 +99,37 @@ impl Project {
             name_server: NameServer::OfHost,
             second_network: None,
         });
-        Self { name: format!("p{number}"), number, has_ipv6: random.below(2) == 0, services }
+        Self {
+            name: format!("p{number}"),
+            format,
+            number,
+            // `docker stack deploy` has no key for it.
+            has_ipv6: random.below(2) == 0 && format == Format::Compose,
+            resolver_address: (format == Format::Compose)
+                .then(|| ip(&format!("10.64.{number}.53"))),
+            services,
+        }
     }
 
-    pub(super) fn resolver_address(&self) -> IpAddr {
-        ip(&format!("10.64.{}.53", self.number))
-    }
-
+    /// The name of a service's container, or the start of it.
     pub(super) fn container(&self, service: &str) -> String {
-        format!("{}-{service}-1", self.name)
+        match self.format {
+            Format::Compose => format!("{}-{service}-1", self.name),
+            Format::Stack => format!("{}_{service}", self.name),
+        }
     }
 
     /// Whether a service is in a network of Docker's own driver.
     pub(super) fn is_unconfined(&self, name: &str) -> bool {
         let mut services = self.services.iter();
         services.any(|service| {
-            service.name == name && service.second_network == Some(SecondNetwork::Bridge)
+            service.name == name && service.second_network == Some(SecondNetwork::Docker)
         })
+    }
+
+    /// Virtual IPs and the routing mesh of Docker's overlay need IPVS, which a kernel may lack.
+    fn is_in_overlay(&self, name: &str) -> bool {
+        self.format == Format::Stack && self.is_unconfined(name)
     }
 
     /// All that could be tried. No rule for one of them allows another connection.
@@ -102,19 +149,21 @@ impl Project {
                 ("badexample.org", RecordType::MX),
             ];
             probes.extend(lookups.map(|(name, kind)| Probe::Lookup { client, name, kind }));
-            probes.push(Probe::Published { server: client, port: FIRST_PUBLISHED + host });
+            if !self.is_in_overlay(client) {
+                probes.push(Probe::Published { server: client, port: FIRST_PUBLISHED + host });
+            }
         }
         probes
     }
 
     /// `acl` is for every service in each of heddle's networks.
     pub(super) fn to_yaml(&self, acl: Option<&str>, edit: Option<Edit>) -> String {
-        let mut lines = vec![format!("name: {}", self.name), "services:".to_owned()];
+        let mut lines = vec!["services:".to_owned()];
         for service in &self.services {
             lines.extend(self.service_lines(service, acl, edit));
         }
         let number = self.number;
-        let mtu = if edit == Some(Edit::Mtu) { 1400 } else { 1500 };
+        let mtu = if edit == Some(Edit::Mtu) { 1400 } else { 1450 };
         let ipv6_subnet = if self.has_ipv6 {
             format!(", {{ subnet: 'fd00:64:{number}::/64' }}")
         } else {
@@ -124,14 +173,19 @@ impl Project {
             "networks:".to_owned(),
             "  front:".to_owned(),
             format!("    name: {}-named", self.name),
-            "    driver: heddle".to_owned(),
+            format!("    driver: '{}'", self.format.heddle_driver()),
             format!("    driver_opts: {{ mtu: {mtu} }}"),
-            format!("    enable_ipv6: {}", self.has_ipv6),
             format!("    ipam: {{ config: [{{ subnet: 10.64.{number}.0/24 }}{ipv6_subnet}] }}"),
         ]);
+        if self.has_ipv6 {
+            lines.push("    enable_ipv6: true".to_owned());
+        }
         if let Some(kind) = self.services.iter().find_map(|service| service.second_network) {
-            let driver = if kind == SecondNetwork::Heddle { "heddle" } else { "bridge" };
-            lines.push(format!("  second: {{ driver: {driver}, ipam: {{ config: [{{ subnet: 10.65.{number}.0/24 }}] }} }}"));
+            let driver = match kind {
+                SecondNetwork::Heddle => self.format.heddle_driver(),
+                SecondNetwork::Docker => self.format.docker_driver(),
+            };
+            lines.push(format!("  second: {{ driver: '{driver}', ipam: {{ config: [{{ subnet: 10.65.{number}.0/24 }}] }} }}"));
         }
         lines.join("\n") + "\n"
     }
@@ -148,20 +202,38 @@ impl Project {
             "    image: web".to_owned(),
             "    stop_signal: KILL".to_owned(),
             format!("    hostname: {name}"),
-            format!("    ports: ['{}:80']", FIRST_PUBLISHED + host),
         ];
+        let endpoint_mode = if self.is_in_overlay(name) { "dnsrr" } else { "vip" };
+        if endpoint_mode == "vip" {
+            lines.push(format!("    ports: ['{}:80']", FIRST_PUBLISHED + host));
+        }
+        if self.format == Format::Stack {
+            let replicas = u8::from(self.resolver_address.is_some());
+            lines.push(format!(
+                "    deploy: {{ replicas: {replicas}, endpoint_mode: {endpoint_mode} }}"
+            ));
+            lines.push("    labels: { deployment: '${DEPLOYMENT:-0}' }".to_owned());
+        }
         match name_server {
             NameServer::OfHost => {}
             NameServer::InLan => lines.push("    dns: 192.0.2.1".to_owned()),
-            NameServer::OfProject => lines.push(format!("    dns: {}", self.resolver_address())),
+            NameServer::OfProject => {
+                lines.extend(self.resolver_address.map(|address| format!("    dns: {address}")));
+            }
         }
         if edit == Some(Edit::Command) && *name != RESOLVER {
             lines.push("    command: [sh, /serve]".to_owned());
         }
         let attachment = |key, prefix, acl: Option<&str>| {
-            let options =
-                acl.map(|acl| format!(", driver_opts: {{ acl: '{acl}' }}")).unwrap_or_default();
-            format!("      {key}: {{ ipv4_address: 10.{prefix}.{}.{host}{options} }}", self.number)
+            let address = (self.format == Format::Compose)
+                .then(|| format!("ipv4_address: 10.{prefix}.{}.{host}", self.number));
+            let options = acl.map(|acl| format!("driver_opts: {{ acl: '{acl}' }}"));
+            let keys: Vec<_> = address.into_iter().chain(options).collect();
+            if keys.is_empty() {
+                format!("      {key}:")
+            } else {
+                format!("      {key}: {{ {} }}", keys.join(", "))
+            }
         };
         lines.extend(["    networks:".to_owned(), attachment("front", 64, acl)]);
         if let Some(kind) = second_network {
