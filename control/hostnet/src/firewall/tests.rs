@@ -133,6 +133,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
 
 #[test]
 fn dockers_isolation_chain_has_a_rule_only_before_engine_28() {
+    netdev::require_root!();
     for backend in BACKENDS {
         in_test_netns(|state| {
             let iptables = format!("iptables-{backend}");
