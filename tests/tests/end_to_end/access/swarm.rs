@@ -75,6 +75,10 @@ fn the_rules_of_a_stack_hold_on_every_path() {
     }
     assert_contains(&manager.run("heddle explain tcp api db:80"), "result: forwarded");
     worker.retry("heddle observe --recent --denied db | grep 'shop_cron.* 80/tcp'");
+    let suggest = "heddle policy suggest -p shop -f /tmp/stack.yaml";
+    assert_contains(&manager.run(suggest), "\n# networks:\n");
+    let refusal = manager.error_of(&format!("{suggest} --write=/tmp/rules.yaml"));
+    assert_contains(&refusal, "copy the rules into the stack file");
     let errors = manager.run("docker stack ps --no-trunc --format '{{.Error}}' shop");
     assert_eq!(errors, "", "the swarm has replaced a task");
 
