@@ -111,13 +111,18 @@ fn is_link_control(packet: &Packet) -> bool {
     }
 }
 
-/// The flags of a TCP header that lies wholly within this packet or fragment. Bytes after the IP
-/// packet's end do not count.
+/// The flags of a TCP header that lies wholly within this packet or fragment.
 fn tcp_flags(packet: &Packet, headers: &Headers) -> Option<u8> {
+    let segment = transport_bytes(packet, headers)?;
+    tcp::Header::ref_from_prefix(segment).ok().map(|(header, _)| header.flags)
+}
+
+/// The transport header and its payload, without the bytes after the IP packet's end.
+#[inline(always)]
+pub(super) fn transport_bytes<'p>(packet: &'p Packet, headers: &Headers) -> Option<&'p [u8]> {
     let ip_len = match headers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.total_length.get().into(),
         _ => ipv6::HEADER_LEN + usize::from(layer3::<ipv6::Header>(packet)?.0.payload_length.get()),
     };
-    let segment = packet.data().get(headers.l4?..headers.l3 + ip_len)?;
-    tcp::Header::ref_from_prefix(segment).ok().map(|(header, _)| header.flags)
+    packet.data().get(headers.l4?..headers.l3 + ip_len)
 }

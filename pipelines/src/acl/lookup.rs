@@ -1,19 +1,20 @@
 //! Recognises the packets of [pending DNS lookups](crate::tables::policy::PendingLookups).
 
 use dataplane::memory::Packet;
-use dataplane::wire::udp;
+use dataplane::wire::{protocol, tcp, udp};
 
 use super::evaluate::Acls;
 use super::flow_kind;
 use crate::context::state::WorkerState;
+use crate::packet::address::Address;
 use crate::packet::headers::split_header;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{Reads, probe};
-use crate::tables::policy::Direction;
+use crate::tables::policy::{Direction, LookupSegment};
 
 const DNS_PORT: u16 = 53;
 
-/// Whether a UDP packet is a pending query of the endpoint, or a response to one.
+/// Whether a packet belongs to a pending query of the endpoint.
 #[inline(always)]
 pub(super) fn is_pending(
     state: &WorkerState,
@@ -36,13 +37,19 @@ fn find(
     packet: &Packet,
 ) -> Option<()> {
     let lookups = acls.lookups().filter(|_| !probe::is_probing())?;
-    let is_pending = match direction {
+    let is_pending = match (packet.layers.protocol, direction) {
+        (protocol::TCP, Direction::Sent) => {
+            lookups.has_sent_segment(&segment(packet, ends.destination.address, ends.source.port)?)
+        }
+        (protocol::TCP, Direction::Received) => {
+            lookups.accept_segment(&segment(packet, ends.source.address, ends.destination.port)?)
+        }
         // Further fragments or GSO segments could carry another query.
-        Direction::Sent => {
+        (_, Direction::Sent) => {
             let headers = Headers::of(packet).filter(|_| !packet.offload.is_super())?;
             lookups.has_query(ends.destination.address, payload(packet, &headers)?)
         }
-        Direction::Received => {
+        (_, Direction::Received) => {
             let headers = flow_kind::header_offsets(packet)?;
             lookups.accept_response(ends.source.address, payload(packet, &headers)?)
         }
@@ -51,9 +58,17 @@ fn find(
     is_pending.then(|| Reads::note(&state.flow_reads, None))
 }
 
-/// As much of a datagram's payload as the packet has.
+/// A TCP segment that is not fragmented.
+fn segment(packet: &Packet, server: Address, local_port: u16) -> Option<LookupSegment<'_>> {
+    let bytes = flow_kind::transport_bytes(packet, &Headers::of(packet)?)?;
+    let (header, _) = split_header::<tcp::Header>(bytes)?;
+    Some(LookupSegment { server, local_port, header, payload: bytes.get(header.length()?..)? })
+}
+
+/// As much of a UDP datagram's payload as the packet has.
 fn payload<'p>(packet: &'p Packet, headers: &Headers) -> Option<&'p [u8]> {
-    let (header, rest) = split_header::<udp::Header>(packet.data().get(headers.l4?..)?)?;
+    let l4 = headers.l4.filter(|_| headers.protocol == protocol::UDP)?;
+    let (header, rest) = split_header::<udp::Header>(packet.data().get(l4..)?)?;
     let length = usize::from(header.length.get()).checked_sub(udp::HEADER_LEN)?;
     Some(&rest[..length.min(rest.len())])
 }

@@ -196,7 +196,7 @@ fn check_packet<T: Trace>(
     packet: &Packet,
 ) -> Outcome {
     let is_permitted = match FlowKind::of(packet) {
-        FlowKind::Flow { protocol: protocol::UDP, ends, .. }
+        FlowKind::Flow { ends, .. }
             if lookup::is_pending(state, acls, direction, &ends, packet) =>
         {
             true

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use config::policy::{AccessRule, Direction, Domain, Policy, Scope, Subject};
-use dataplane::wire::protocol;
 
 /// All rules and settings that apply to one endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,12 +79,12 @@ impl EffectivePolicy {
         rules.find(|rule| rule.allows || denies_all(rule))
     }
 
-    /// Whether the first rule for DNS with a server's own address denies it.
-    pub fn denies_name_server(&self, server: IpAddr) -> bool {
+    /// Whether the first rule for DNS over an IP protocol, with a server's own address, denies it.
+    pub fn denies_name_server(&self, server: IpAddr, protocol: u8) -> bool {
         let names_server = |rule: &&AccessRule| {
             rule.to == Some(Subject::Prefix(server.into()))
                 && rule.direction != Some(Direction::In)
-                && rule.protocol.is_none_or(|number| number == protocol::UDP)
+                && rule.protocol.is_none_or(|number| number == protocol)
                 && rule.ports.as_ref().is_none_or(|ports| ports.contains(&53))
         };
         self.rules().find(names_server).is_some_and(|rule| !rule.allows)

@@ -19,8 +19,7 @@ use netdev::netns::Netns;
 use netdev::resolver_guard;
 
 /// The address of Docker's embedded resolver.
-pub(super) const RESOLVER_ADDRESS: SocketAddrV4 =
-    SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+pub const RESOLVER_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 pub(super) const RELAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 /// `NF_IP_PRI_RAW`.
 const BEFORE_CONNTRACK: i32 = -300;

@@ -57,6 +57,7 @@ use mio::{Poll, Token, Waker};
 
 pub use answer::{TTL, answer};
 pub use cache::{Cache, Key};
+pub use engine_resolver::RESOLVER_ADDRESS;
 pub use forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
 pub use message::{InvalidQuery, QueryTransport, Request, Response};
 pub use resolv::{LineFault, ResolvConf, UnusableLine};

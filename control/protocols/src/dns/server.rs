@@ -28,7 +28,7 @@ use mio::{Events, Poll, Token};
 use self::connections::ClientConnection;
 use self::engine::EngineQueries;
 use self::held::HeldQueries;
-use self::relay::Relay;
+use self::relay::Relays;
 use super::access::{DnsAccess, Querier, name_text};
 use super::answer::{answer, nxdomain};
 use super::engine_resolver::RELAY_ADDRESS;
@@ -69,8 +69,7 @@ pub(super) struct Server {
     listen_waiter: Option<Sender<()>>,
     connections: HashMap<usize, ClientConnection>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
-    /// The forwarder's queries that are for containers of Docker Engine.
-    relays: HashMap<u64, Relay>,
+    relays: Relays,
     sockets: Sockets,
     system_resolvers: SystemResolvers,
     host_servers: HostServers,
@@ -146,7 +145,7 @@ impl Server {
             listen_waiter: None,
             connections: HashMap::new(),
             forwarder: Forwarder::new(max_in_flight),
-            relays: HashMap::new(),
+            relays: Relays::default(),
             sockets: Sockets::default(),
             system_resolvers: SystemResolvers::default(),
             host_servers: HostServers::default(),
@@ -280,12 +279,11 @@ impl Server {
         for timer in self.forwarder.tend(now) {
             match timer {
                 QueryTimer::Again(query_id) => self.send_upstream(query_id, None),
-                QueryTimer::Over(query_id, waiters) => self.finish_query(
-                    query_id,
-                    waiters,
-                    &Response::of(ResponseCode::ServFail),
-                    None,
-                ),
+                QueryTimer::Over(query_id, waiters) => {
+                    let response = Response::of(ResponseCode::ServFail);
+                    self.close_query(query_id, &response);
+                    self.reply_to_all(waiters, &response);
+                }
             }
         }
         if self.listeners.next_deadline().is_some_and(|due| due <= now) {
@@ -296,6 +294,7 @@ impl Server {
             self.retry_held_queries(now);
         }
         self.expire_engine_queries(now);
+        self.relays.expire(now);
         self.counters.cache_entries.store(self.forwarder.cache().len(), Relaxed);
         self.counters.in_flight.store(self.forwarder.under_way(), Relaxed);
         self.counters.listener_count.store(self.listeners.len(), Relaxed);
@@ -307,6 +306,7 @@ impl Server {
             self.listeners.next_deadline(),
             self.held.next_release,
             self.engine_queries.next_expiry,
+            self.relays.next_expiry(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
         deadline.map(|due| due.saturating_sub(now))

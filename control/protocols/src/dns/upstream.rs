@@ -56,18 +56,19 @@ impl Sockets {
         Ok(())
     }
 
+    /// Sends a query over TCP. `connect` starts the connection.
     pub(super) fn send_over_tcp(
         &mut self,
         key: UpstreamKey,
-        address: SocketAddr,
         message: &[u8],
         registry: &Registry,
+        connect: impl FnOnce() -> io::Result<TcpStream>,
     ) -> io::Result<()> {
         // Duplicates of a truncated response must not open a second TCP connection.
         if self.sockets_of(key).any(|socket| matches!(socket, Socket::Stream(_))) {
             return Ok(());
         }
-        let mut stream = TcpStream::connect(address)?;
+        let mut stream = connect()?;
         let interest = Interest::READABLE | Interest::WRITABLE;
         registry.register(&mut stream, self.next_token(), interest)?;
         let mut connection = DnsConnection::new(stream);

@@ -8,7 +8,9 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
-use super::mistakes::{Mistake, RuleList, unintended_dns_filter, unroutable_rule};
+use super::mistakes::{
+    Mistake, RuleList, unintended_dns_filter, unroutable_rule, untrusted_name_server,
+};
 use crate::Switch;
 use crate::compile::policy::zones::Zones;
 use crate::plane::netns_path;
@@ -135,10 +137,13 @@ impl Switch {
                 let owner = format!("network {}", network_name(model, endpoint));
                 add(&owner, mistakes_in(policy, None));
             }
-            let dns_filter = unintended_dns_filter(&model.effective_policy(endpoint));
-            add(container, Vec::from_iter(dns_filter));
+            let policy = &model.effective_policy(endpoint);
+            add(container, Vec::from_iter(unintended_dns_filter(policy)));
+            if let Some(description) = model.container(&endpoint.spec.name) {
+                add(container, Vec::from_iter(untrusted_name_server(policy, &description.dns)));
+            }
             if self.access.swarm_devices.has_no_route(model, endpoint) {
-                add(container, Vec::from_iter(unroutable_rule(&model.effective_policy(endpoint))));
+                add(container, Vec::from_iter(unroutable_rule(policy)));
             }
         }
         gaps

@@ -1,10 +1,13 @@
 //! Finds the access rules that are valid, and do not do what they seem to say.
 
+use std::net::IpAddr;
+
 use config::policy::{AccessRule, Direction, Policy, Subject, Zone};
 use model::access::EffectivePolicy;
 use model::check::unknown_subjects;
 use model::{Endpoint, Model, Network};
 use pipelines::tables::policy::Ranges;
+use protocols::dns::RESOLVER_ADDRESS;
 
 use crate::compile::policy::zones::{Zones, ranges_of};
 
@@ -148,6 +151,21 @@ pub(super) fn unintended_dns_filter(policy: &EffectivePolicy) -> Option<Mistake>
     Some(Mistake {
         problem: format!("only the domains in its rules resolve, despite `{rule}`"),
         fix: "set `dns_filter` to false, or to true if that is intended".to_owned(),
+    })
+}
+
+/// A rule that allows a domain, of a container with a name server on its own loopback device.
+pub(super) fn untrusted_name_server(
+    policy: &EffectivePolicy,
+    servers: &[IpAddr],
+) -> Option<Mistake> {
+    let server = servers.iter().find(|ip| ip.is_loopback() && *ip != RESOLVER_ADDRESS.ip())?;
+    let (_, rule) = policy.domains().find(|(_, rule)| rule.allows)?;
+    Some(Mistake {
+        problem: format!(
+            "`{rule}` admits no address from the name server {server}, which is inside the container"
+        ),
+        fix: "run that server in another container, or remove it from `dns`".to_owned(),
     })
 }
 

@@ -15,6 +15,7 @@ use crate::packet::class::Codepoint;
 
 pub use condition::{AddressSet, Condition, PublishedPorts, SharedSet};
 pub(crate) use dependents::{Dependency, DependentFlow, Registration};
+pub(crate) use lookups::LookupSegment;
 pub use lookups::{PendingLookup, PendingLookups};
 pub use ranges::Ranges;
 pub use resolved::ResolvedAddresses;

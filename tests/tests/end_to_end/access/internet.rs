@@ -21,7 +21,8 @@ pub(super) const SITES: [(&str, &str); 6] = [
 ];
 /// Leads through two CNAME records of another domain to an address that differs in each answer.
 pub(super) const ROTATING_SITE: &str = "mirror.example.org";
-/// Has more addresses than fit a datagram, and others in each answer.
+/// Has more addresses than fit a datagram, and others in each answer. The client's address is an
+/// additional record.
 pub(super) const LARGE_SITE: &str = "large.example.org";
 /// Has the address from which the query has come.
 pub(super) const CLIENT_SITE: &str = "client.example.org";
@@ -52,6 +53,7 @@ impl Internet {
             let mut response = server.respond(query, client);
             if response.answers.len() > 20 {
                 response.answers.clear();
+                response.additionals.clear();
                 response.metadata.truncation = true;
             }
             response.to_vec().ok()
@@ -119,6 +121,9 @@ impl Internet {
                 Vec::new()
             }
         };
+        if name == LARGE_SITE {
+            response.add_additional(Record::from_rdata(owner.clone(), TTL, client.ip().into()));
+        }
         if response.queries[0].query_type == RecordType::A {
             for address in addresses {
                 response.add_answer(Record::from_rdata(owner.clone(), TTL, RData::A(A(address))));

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use base::clock::since_epoch;
 use config::Container;
 use dataplane::ids::SegmentId;
+use dataplane::wire::protocol::{TCP, UDP};
 use hickory_proto::op::ResponseCode;
 use model::access::{EffectivePolicy, Member};
 use model::{Endpoint, Model};
@@ -91,7 +92,7 @@ pub(super) struct Querier {
 pub(super) enum Source {
     Upstream,
     /// It has passed the container's `lo`, where the container can forge it.
-    Engine,
+    Loopback,
 }
 
 impl DnsAccess {
@@ -307,16 +308,39 @@ impl Registry {
         }
     }
 
-    /// Lets a query pass the rules of each endpoint that does not deny the server's address.
+    /// Lets a query over UDP pass the rules of each endpoint that does not deny the server's address.
     pub(super) fn begin_lookups(
         &self,
         querier: &Querier,
         server: IpAddr,
         query: &[u8],
     ) -> Vec<PendingLookup> {
+        let tables = self.lookup_tables(querier, server, UDP);
+        tables.filter_map(|table| table.begin(server, query)).collect()
+    }
+
+    /// The same over TCP.
+    pub(super) fn begin_stream_lookups(
+        &self,
+        querier: &Querier,
+        server: IpAddr,
+        local_port: u16,
+        query: &[u8],
+    ) -> Vec<PendingLookup> {
+        let tables = self.lookup_tables(querier, server, TCP);
+        tables.filter_map(|table| table.begin_stream(server, local_port, query)).collect()
+    }
+
+    fn lookup_tables(
+        &self,
+        querier: &Querier,
+        server: IpAddr,
+        protocol: u8,
+    ) -> impl Iterator<Item = &Arc<PendingLookups>> {
         let clients = querier.endpoints.iter().filter_map(|endpoint| self.clients.get(endpoint));
-        let permitted = clients.filter(|client| !client.policy.denies_name_server(server));
-        permitted.filter_map(|client| client.lookups.as_ref()?.begin(server, query)).collect()
+        let permitted =
+            clients.filter(move |client| !client.policy.denies_name_server(server, protocol));
+        permitted.filter_map(|client| client.lookups.as_ref())
     }
 
     /// Records the addresses of a response. Call it before that is sent.

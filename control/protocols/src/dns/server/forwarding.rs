@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
+use mio::net::TcpStream;
 
 use super::{ClientKey, PendingRequest, Server, relay};
+use crate::dns::access::Source;
 use crate::dns::cache::Key;
 use crate::dns::forward::{QueryOutcome, UpstreamOutcome};
 use crate::dns::message::{Response, ServerFlags};
@@ -45,7 +47,7 @@ impl Server {
                 .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
         let relay_key = self.relay_key(client, &waiter);
-        let mut key = Key::new(upstreams, request);
+        let mut key = Key::new(Arc::clone(&upstreams), request);
         key.relay = relay_key;
         let random = &mut || self.random.next();
         match self.forwarder.ask(key, request, (client, waiter.clone()), random, now) {
@@ -61,7 +63,7 @@ impl Server {
                 self.record_waiting(&waiter);
                 self.counters.forwarded.add(1);
                 if let Some(key) = relay_key {
-                    self.begin_relay(query_id, key.listener, &waiter.querier);
+                    self.begin_relay(query_id, key.listener, &waiter.querier, upstreams);
                 }
                 self.send_upstream(query_id, None);
             }
@@ -78,9 +80,8 @@ impl Server {
         messages.retain(|(upstream, ..)| only_upstream.is_none_or(|index| index == *upstream));
         let registry = self.poll.registry();
         messages.retain(|(upstream, address, message)| {
-            let relay = self.relays.get_mut(&query_id);
-            let netns =
-                relay.and_then(|relay| relay.prepare(&self.access, *upstream, *address, message));
+            let relay = self.relays.get_mut(query_id);
+            let netns = relay.and_then(|relay| relay.prepare(&self.access, *upstream, message));
             let bind = |local| relay::bind_in(&self.helper, netns, local);
             let key = (query_id, *upstream);
             self.sockets.send_over_udp(key, *address, message, registry, bind).is_err()
@@ -94,9 +95,14 @@ impl Server {
 
     fn retry_over_tcp(&mut self, key @ (query_id, upstream): UpstreamKey) {
         let mut messages = self.forwarder.messages(query_id).into_iter();
-        if let Some((_, address, message)) = messages.find(|message| message.0 == upstream)
-            && self.sockets.send_over_tcp(key, address, &message, self.poll.registry()).is_err()
-        {
+        let Some((_, address, message)) = messages.find(|message| message.0 == upstream) else {
+            return;
+        };
+        let connect = || match self.relays.get_mut(query_id) {
+            Some(relay) => relay.connect(&self.access, &self.helper, upstream, &message),
+            None => TcpStream::connect(address),
+        };
+        if self.sockets.send_over_tcp(key, &message, self.poll.registry(), connect).is_err() {
             self.fail_upstream(key);
         }
     }
@@ -119,8 +125,8 @@ impl Server {
         let Some((key @ (query_id, upstream), result)) = self.sockets.read(socket) else { return };
         let Ok((messages, is_stream)) = result else { return self.fail_upstream(key) };
         for message in messages {
-            let mut relay = self.relays.get_mut(&query_id);
-            if !is_stream && relay.as_mut().is_some_and(|relay| !relay.verify(upstream, &message)) {
+            let mut relay = self.relays.get_mut(query_id);
+            if relay.as_mut().is_some_and(|relay| !relay.verify(upstream, &message)) {
                 self.sockets.close_upstream(key);
                 return self.send_upstream(query_id, Some(upstream));
             }
@@ -128,6 +134,13 @@ impl Server {
             let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
             self.handle_outcome(key, outcome, flags);
         }
+    }
+
+    /// Closes the upstream sockets of a query that has ended with `response`.
+    pub(super) fn close_query(&mut self, query_id: u64, response: &Response) {
+        self.sockets.close(query_id);
+        self.relays.remove(query_id);
+        self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
     }
 
     fn handle_outcome(
@@ -140,7 +153,10 @@ impl Server {
         match outcome {
             UpstreamOutcome::Over(waiters, response) => {
                 let flags = flags.filter(|_| response.code != ResponseCode::ServFail);
-                self.finish_query(query_id, waiters, &response, flags)
+                let relay = self.relays.get_mut(query_id);
+                let source = relay.map_or(Source::Upstream, |relay| relay.source_of(upstream));
+                self.close_query(query_id, &response);
+                self.reply_from(source, waiters, &response, flags);
             }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),

@@ -1,34 +1,18 @@
 //! Sends responses to the clients that wait for them.
 
-use hickory_proto::op::ResponseCode;
-
 use super::{PendingRequest, Recipient, Server};
 use crate::dns::access::{Source, name_text};
 use crate::dns::gateway_channel::GatewayMessage;
 use crate::dns::message::{Response, ServerFlags};
 
 impl Server {
-    /// Completes a forwarded query: closes its upstream sockets and sends the response to the
-    /// waiting clients.
-    pub(super) fn finish_query(
-        &mut self,
-        query_id: u64,
-        waiters: Vec<PendingRequest>,
-        response: &Response,
-        flags: Option<ServerFlags>,
-    ) {
-        self.sockets.close(query_id);
-        self.relays.remove(&query_id);
-        self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
-        self.reply_with_flags(waiters, response, flags);
-    }
-
     pub(super) fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        self.reply_with_flags(waiters, response, None);
+        self.reply_from(Source::Upstream, waiters, response, None);
     }
 
-    fn reply_with_flags(
+    pub(super) fn reply_from(
         &mut self,
+        source: Source,
         waiters: Vec<PendingRequest>,
         response: &Response,
         flags: Option<ServerFlags>,
@@ -37,7 +21,7 @@ impl Server {
             if !querier.is_unrestricted() {
                 let name = &name_text(&request.question.name);
                 let mut access = self.access.lock();
-                access.record(&querier, name, response, Source::Upstream);
+                access.record(&querier, name, response, source);
                 access.log_if_resolved(&querier, name, response);
             }
             self.reply(recipient, request.respond_with(response, flags));

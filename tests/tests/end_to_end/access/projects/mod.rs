@@ -8,7 +8,7 @@
 //!
 //! `HEDDLE_SEED` selects other projects.
 
-mod probe;
+pub(super) mod probe;
 mod project;
 mod stack;
 

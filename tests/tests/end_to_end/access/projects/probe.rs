@@ -81,7 +81,8 @@ impl Probe {
                 let count = response.answers.len();
                 // Its addresses change with each query.
                 response.answers.retain(|_| name != LARGE_SITE);
-                Some(format!("{:?} {count} {:?}", response.metadata, response.answers))
+                let Message { metadata, answers, additionals, .. } = response;
+                Some(format!("{metadata:?} {count} {answers:?} {additionals:?}"))
             }
             Self::Published { port, .. } => {
                 let pages = HOST_ADDRESSES
@@ -92,7 +93,12 @@ impl Probe {
     }
 }
 
-fn resolve(client: &Netns, name: &str, kind: RecordType, timeout: Duration) -> Option<Message> {
+pub(in crate::access) fn resolve(
+    client: &Netns,
+    name: &str,
+    kind: RecordType,
+    timeout: Duration,
+) -> Option<Message> {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.metadata.authentic_data = true;

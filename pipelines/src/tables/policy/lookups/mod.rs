@@ -5,14 +5,17 @@
 //! exact bytes, and its flow is not tracked. The endpoint can also forge a response, so a worker
 //! records the one that has arrived from the server.
 
+mod stream;
+
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::IpAddr;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use crate::packet::address::Address;
+pub(crate) use stream::LookupSegment;
 
 /// More than the 256 queries that a client may have pending, for each of three servers.
 const SLOT_COUNT: usize = 1024;
@@ -27,12 +30,22 @@ pub struct PendingLookups {
     slots: Box<[Slot]>,
 }
 
-/// Keyed hashes, which all include the server's address.
+/// Keyed hashes. That of the ID includes the server's address.
 #[derive(Default)]
 struct Slot {
     id: AtomicU64,
     query: AtomicU64,
     response: AtomicU64,
+    /// For TCP, the sequence number of the query plus one, from the first SYN on.
+    query_position: AtomicU64,
+    /// For TCP, the sequence number of the server's next byte.
+    next_sequence: AtomicU32,
+}
+
+#[derive(Debug, Clone, Copy, Hash)]
+enum Transport {
+    Datagram,
+    Stream,
 }
 
 /// A query to one server. It passes until this is dropped.
@@ -41,6 +54,7 @@ pub struct PendingLookup {
     table: Arc<PendingLookups>,
     index: usize,
     server: Address,
+    transport: Transport,
 }
 
 impl PendingLookups {
@@ -49,12 +63,25 @@ impl PendingLookups {
     pub fn begin(self: &Arc<Self>, server: IpAddr, query: &[u8]) -> Option<PendingLookup> {
         let server = server.into();
         let id = self.id_of(server, query)?;
+        self.claim(id, self.hash((server, query)), server, Transport::Datagram)
+    }
+
+    fn claim(
+        self: &Arc<Self>,
+        id: u64,
+        query: u64,
+        server: Address,
+        transport: Transport,
+    ) -> Option<PendingLookup> {
         let claim = |index: &usize| {
             self.slots[*index].id.compare_exchange(EMPTY, id, AcqRel, Relaxed).is_ok()
         };
         let index = probe_sequence(id).find(claim)?;
-        self.slots[index].query.store(self.hash((server, query)), Release);
-        Some(PendingLookup { table: Arc::clone(self), index, server })
+        let slot = &self.slots[index];
+        slot.query_position.store(EMPTY, Relaxed);
+        slot.response.store(EMPTY, Relaxed);
+        slot.query.store(query, Release);
+        Some(PendingLookup { table: Arc::clone(self), index, server, transport })
     }
 
     pub(crate) fn has_query(&self, server: Address, query: &[u8]) -> bool {
@@ -74,10 +101,12 @@ impl PendingLookups {
 
     /// The slots with a message's ID.
     fn slots_of(&self, server: Address, message: &[u8]) -> impl Iterator<Item = &Slot> {
-        self.id_of(server, message).into_iter().flat_map(move |id| {
-            let slots = probe_sequence(id).map(|index| &self.slots[index]);
-            slots.filter(move |slot| slot.id.load(Acquire) == id)
-        })
+        self.id_of(server, message).into_iter().flat_map(|id| self.slots_with(id))
+    }
+
+    fn slots_with(&self, id: u64) -> impl Iterator<Item = &Slot> {
+        let slots = probe_sequence(id).map(|index| &self.slots[index]);
+        slots.filter(move |slot| slot.id.load(Acquire) == id)
     }
 
     fn id_of(&self, server: Address, message: &[u8]) -> Option<u64> {
@@ -98,7 +127,10 @@ impl PendingLookup {
     /// Whether this is the last response that a worker has delivered from the server.
     pub fn has_received(&self, response: &[u8]) -> bool {
         let recorded = self.table.slots[self.index].response.load(Acquire);
-        recorded == self.table.hash((self.server, response))
+        match self.transport {
+            Transport::Datagram => recorded == self.table.hash((self.server, response)),
+            Transport::Stream => recorded == self.table.message_digest(response),
+        }
     }
 }
 
@@ -106,7 +138,6 @@ impl Drop for PendingLookup {
     fn drop(&mut self) {
         let slot = &self.table.slots[self.index];
         slot.query.store(EMPTY, Relaxed);
-        slot.response.store(EMPTY, Relaxed);
         slot.id.store(EMPTY, Release);
     }
 }
