@@ -14,6 +14,7 @@ use std::sync::Arc;
 use dataplane::ids::PortId;
 use model::access::Member;
 use model::{Change, Endpoint, Model};
+use netdev::netlink::on_link::OnLinkRoutes;
 use pipelines::tables::policy::Binding;
 use protocols::dns::ResolvConf;
 
@@ -37,6 +38,7 @@ pub(crate) struct AccessControl {
     has_started: bool,
     /// False if the host's addresses may have changed since they were read.
     are_addresses_current: bool,
+    on_link_routes: OnLinkRoutes,
 }
 
 /// What is left to do for some endpoints once their tables are published.
@@ -241,10 +243,16 @@ impl Switch {
 
     /// Returns whether they have changed. They are read only while an endpoint needs them.
     fn read_host_addresses(&mut self) -> bool {
-        if self.access.are_addresses_current || self.peers.paths.bindings.is_empty() {
+        if self.peers.paths.bindings.is_empty() {
+            self.access.on_link_routes = OnLinkRoutes::default();
             return false;
         }
-        let Ok(addresses) = host_addresses::read() else { return false };
+        let routes = &mut self.access.on_link_routes;
+        self.access.are_addresses_current &= !routes.update().unwrap_or_default();
+        if self.access.are_addresses_current {
+            return false;
+        }
+        let Ok(addresses) = host_addresses::read(routes) else { return false };
         self.access.are_addresses_current = true;
         std::mem::replace(&mut self.peers.paths.host_addresses, addresses)
             != self.peers.paths.host_addresses

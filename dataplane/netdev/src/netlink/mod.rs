@@ -20,6 +20,7 @@ pub mod netdev;
 mod netfilter;
 mod nexthop;
 pub mod nftables;
+pub mod on_link;
 pub mod paths;
 pub mod qdisc;
 mod raw;

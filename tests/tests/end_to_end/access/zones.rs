@@ -54,6 +54,14 @@ fn the_internet_excludes_the_lans_public_prefix() {
             wait_for_denial(host, name, client, neighbor);
         }
     }
+    // As after a router advertisement of a prefix without the flag for autoconfiguration.
+    let neighbor = "2001:db8:52::fe";
+    testbed.router.sh(&format!("ip address add {neighbor}/64 dev lan nodad"));
+    host.run("ip route add 2001:db8:52::/64 dev eth0 proto ra");
+    wait_for_server(&free, (ip(neighbor), PORT));
+    for (name, client) in [("allowing", &allowing), ("denying", &denying)] {
+        wait_for_denial(host, name, client, neighbor);
+    }
 }
 
 #[test]
