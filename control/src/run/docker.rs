@@ -1,7 +1,6 @@
 //! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms, of CNI chains and
 //! of Podman's networks, on the control thread.
 
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -50,14 +49,12 @@ impl DockerTasks {
             docker.plugin_socket = Some(socket);
         }
         if let Some(engine) = &host.swarm {
+            let state_dir = host.state.join(SWARM_PLUGIN_DIR);
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
+            // This creates the directory, without which Docker panics at a plugin before 0.5.0.
+            let watcher = watcher.and_then(|watcher| watcher.with_plugin_state(&state_dir));
             docker.tasks.spawn_local(watcher.map_err(docker_error)?.watch());
             if host.swarm_setup {
-                let state_dir = host.state.join(SWARM_PLUGIN_DIR);
-                // The plugin of a version before 0.5.0 mounts it, and Docker panics without it.
-                if let Err(error) = fs::create_dir_all(&state_dir) {
-                    tracing::warn!(%error, "cannot create {}", state_dir.display());
-                }
                 docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state_dir).run());
             }
         }

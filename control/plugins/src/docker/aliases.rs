@@ -11,14 +11,17 @@ use client::objects::Keys;
 use config::{Container, Selectors};
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::driver::{Driver, object_name};
-use super::engine::{Engine, EngineError, with_timeout};
+use super::engine::{Engine, EngineError, decode_valid, with_timeout};
 use super::engine_objects::{
-    ContainerDetails, ContainerEndpoint, ContainerId, Event, Image, NetworkEndpoints,
+    Container as ListedContainer, ContainerDetails, ContainerEndpoint, ContainerId, Event, Image,
+    Network, NetworkEndpoints,
 };
 use super::identity::{self, Evidence, Identity, Labels};
+use super::remembered_rules::RememberedRules;
 use super::services::SyncError;
 use super::tasks::ID_LEN as SWARM_ID_LEN;
 
@@ -47,6 +50,7 @@ pub(super) struct Describer<'a> {
     /// all hosts.
     driver: Option<&'a Driver>,
     client: &'a AsyncClient,
+    remembered_rules: Option<&'a RememberedRules>,
     /// Whether each swarm network of another driver is the ingress network, by ID.
     is_ingress: HashMap<String, bool>,
 }
@@ -54,34 +58,34 @@ pub(super) struct Describer<'a> {
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 impl<'a> Describer<'a> {
-    pub(super) fn new(
+    pub(super) fn of_driver(
         engine: &'a Engine,
         client: &'a AsyncClient,
-        driver: Option<&'a Driver>,
+        driver: &'a Driver,
     ) -> Self {
-        Self { engine, driver, client, is_ingress: HashMap::new() }
+        let rules = Some(&driver.remembered_rules);
+        Self { driver: Some(driver), ..Self::of_swarm(engine, client, rules) }
     }
 
-    /// Describes all containers, and then each one that is connected or renamed, until the engine
-    /// ends the stream.
+    pub(super) fn of_swarm(
+        engine: &'a Engine,
+        client: &'a AsyncClient,
+        remembered_rules: Option<&'a RememberedRules>,
+    ) -> Self {
+        Self { engine, driver: None, client, remembered_rules, is_ingress: HashMap::new() }
+    }
+
+    /// Describes all containers, and then each one that is created, connected or renamed, until the
+    /// engine ends the stream.
     pub(super) async fn run(mut self) -> Result<(), SyncError> {
-        let actions = ["connect", "rename", "destroy"];
+        let actions = ["create", "connect", "rename", "destroy"];
         let filters = json!({ "type": ["container", "network"], "event": actions });
         let mut events = self.engine.events(&filters).await?;
-        self.forget_removed_containers().await?;
-        let mut containers = self.engine.containers(&json!({})).await?;
-        containers.retain(|container| {
-            container
-                .network_settings
-                .networks
-                .values()
-                .any(|endpoint| self.has_network(&endpoint.network))
-        });
-        let mut ids: BTreeSet<_> = containers.into_iter().map(|container| container.id).collect();
+        let mut ids = self.list_containers().await?;
         loop {
             for id in &ids {
                 match self.engine.get_json(&format!("/containers/{id}/json")).await {
-                    // The container was removed after its event.
+                    // The container was removed after its event, or the ID is a network's.
                     Err(EngineError::Rejected(_)) => {}
                     container => self.update_container(id, &container?).await?,
                 }
@@ -89,11 +93,9 @@ impl<'a> Describer<'a> {
             let Some(batch) = events.next_batch().await? else { return Ok(()) };
             ids.clear();
             for Event { action, mut actor } in batch {
-                match (&*action, self.driver) {
+                match (&*action, self.remembered_rules) {
                     ("connect", _) => ids.extend(actor.attributes.remove("container")),
-                    ("destroy", Some(driver)) => {
-                        driver.remembered_rules.retain(|id| id != actor.id)
-                    }
+                    ("destroy", Some(rules)) => rules.retain(|id| id != actor.id),
                     ("destroy", None) => {}
                     _ => _ = ids.insert(actor.id),
                 }
@@ -101,13 +103,55 @@ impl<'a> Describer<'a> {
         }
     }
 
-    async fn forget_removed_containers(&self) -> Result<(), EngineError> {
-        let rules = self.driver.map(|driver| &driver.remembered_rules);
-        let Some(rules) = rules.filter(|rules| !rules.is_empty()) else { return Ok(()) };
-        let containers: Vec<ContainerId> = self.engine.get_json("/containers/json?all=1").await?;
-        let ids = BTreeSet::from_iter(containers.into_iter().map(|container| container.id));
-        rules.retain(|id| ids.contains(id));
+    /// The IDs of the containers in the networks, and of those that have never started. Forgets the
+    /// rules of removed containers.
+    async fn list_containers(&self) -> Result<BTreeSet<String>, EngineError> {
+        let listed: Vec<Value> = self.engine.get_json("/containers/json?all=1").await?;
+        if let Some(rules) = self.remembered_rules {
+            let all = listed.iter().filter_map(|entry| ContainerId::deserialize(entry).ok());
+            let ids = BTreeSet::from_iter(all.map(|container| container.id));
+            rules.retain(|id| ids.contains(id));
+        }
+        let mut containers: Vec<ListedContainer> = decode_valid(listed);
+        containers.retain(|container| {
+            let mut endpoints = container.network_settings.networks.values();
+            endpoints
+                .any(|endpoint| endpoint.network.is_empty() || self.has_network(&endpoint.network))
+        });
+        Ok(containers.into_iter().map(|container| container.id).collect())
+    }
+
+    /// Notes a container's rules, also in the networks of other drivers, which may be created again
+    /// with heddle's. A swarm's task is never reconnected.
+    async fn remember_rules(
+        &self,
+        id: &str,
+        container: &ContainerDetails,
+    ) -> Result<(), EngineError> {
+        let rules = self.remembered_rules.filter(|_| !identity::is_task(container));
+        let Some(rules) = rules else { return Ok(()) };
+        for (name, endpoint) in &container.network_settings.networks {
+            if !rules.concerns(id, name, endpoint) {
+                continue;
+            }
+            let network_id = match &*endpoint.network {
+                // The engine resolves the name at the container's first start.
+                "" => self.network_id(name).await?,
+                known => known.to_owned(),
+            };
+            if (network_id.len() == SWARM_ID_LEN) == self.driver.is_none() {
+                rules.update(id, (name, &network_id), endpoint);
+            }
+        }
         Ok(())
+    }
+
+    /// Empty if the engine has no such network.
+    async fn network_id(&self, name: &str) -> Result<String, EngineError> {
+        let networks: Vec<Network> =
+            self.engine.list("/networks", &json!({ "name": [name] })).await?;
+        let network = networks.into_iter().find(|network| network.name == name);
+        Ok(network.map(|network| network.id).unwrap_or_default())
     }
 
     fn has_network(&self, id: &str) -> bool {
@@ -119,15 +163,10 @@ impl<'a> Describer<'a> {
         id: &str,
         container: &ContainerDetails,
     ) -> Result<(), SyncError> {
+        self.remember_rules(id, container).await?;
         let networks = &container.network_settings.networks;
         if !networks.values().any(|endpoint| self.has_network(&endpoint.network)) {
             return Ok(());
-        }
-        let remembered_rules = self.driver.map(|driver| &driver.remembered_rules);
-        for (network, endpoint) in networks {
-            if let Some(rules) = remembered_rules.filter(|_| self.has_network(&endpoint.network)) {
-                rules.update(id, network, endpoint);
-            }
         }
         let mut endpoints = Vec::new();
         let mut foreign = Vec::new();
@@ -167,7 +206,8 @@ impl<'a> Describer<'a> {
                 &current,
                 description.clone(),
             );
-            let rules = remembered_rules.map(|rules| rules.patch(id, network, endpoint, &current));
+            let rules =
+                self.remembered_rules.map(|rules| rules.patch(id, network, endpoint, &current));
             let rules = rules.unwrap_or_default();
             if rules.values().any(|value| !value.is_null()) {
                 let container = container.name.trim_start_matches('/');

@@ -127,7 +127,6 @@ impl Driver {
 
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
         self.ifnames.borrow_mut().remove(name);
-        self.remembered_rules.forget_endpoint(name);
         publish::unpublish(self.api().await, name).await?;
         Ok(self.api().await.delete_endpoint(name).await?)
     }

@@ -166,6 +166,12 @@ fn valid_names(names: Vec<&str>) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
+/// Whether a container is a swarm's task. An image can set the label, but not the name.
+pub(super) fn is_task(container: &ContainerDetails) -> bool {
+    let id = container.config.labels().get(SWARM_TASK);
+    id.is_some_and(|id| id.len() == super::tasks::ID_LEN && container.name.ends_with(id))
+}
+
 /// The container label that lists additional DNS aliases, separated by commas.
 const ALIASES_LABEL: &str = "heddle.aliases";
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";

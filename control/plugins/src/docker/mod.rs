@@ -49,6 +49,7 @@ mod swarm_options;
 mod tasks;
 mod translate;
 mod unenforced_rules;
+mod waiting_endpoints;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -215,7 +216,7 @@ async fn remove_leftovers(driver: Rc<Driver>) {
 async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
     let sync_aliases = async || {
-        let describer = aliases::Describer::new(engine, driver.api().await, Some(&driver));
+        let describer = aliases::Describer::of_driver(engine, driver.api().await, &driver);
         tokio::try_join!(describer.run(), driver.remove_unlisted_endpoints(engine)).map(drop)
     };
     let alias_task = tasks::retry_event_stream("read the names of containers", sync_aliases);

@@ -1,13 +1,12 @@
 //! `docker-rules.json`: the access rules that each container has had in each network.
 //!
-//! Compose reconnects containers without their options when it recreates a network. Driver calls do
-//! not name the container, so an endpoint that may be such a container's denies all traffic until
-//! the engine has described it.
+//! Compose reconnects containers without their options when it recreates a network. The local
+//! driver has one such file. The daemon writes another for the swarm's networks, which the managed
+//! plugin reads.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{fs, io};
 
 use base::files::write_private;
@@ -16,36 +15,36 @@ use config::policy::{Scope, Subject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::driver::{Driver, object_name};
-use super::engine::with_timeout;
+use super::driver::object_name;
 use super::engine_objects::ContainerEndpoint;
-use super::error::Result;
 use crate::{Error, acl};
 
 const FILE_NAME: &str = "docker-rules.json";
 const FORMAT: u32 = 1;
 /// The rules of an endpoint that waits. `host.reject_outgoing` would apply to a plain `deny any`.
 const WAITING_RULES: [&str; 2] = ["deny any to any", "deny any from any"];
-/// The engine does not answer while it restarts containers at its own start.
-const NAME_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct RememberedRules {
     directory: PathBuf,
     containers: RefCell<Containers>,
+    /// A shared lock on the directory, which tells a reader that its endpoints will be described.
+    lock: Option<fs::File>,
 }
 
 /// By container ID, and by the engine's name for the network.
 type Containers = BTreeMap<String, BTreeMap<String, Attachment>>;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Attachment {
-    network_id: String,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Attachment {
+    pub(super) network_id: String,
     /// The container's driver options that are about rules.
     options: BTreeMap<String, String>,
-    /// The endpoint that it is known to have now.
-    #[serde(skip)]
-    endpoint: Option<String>,
+    /// Its last known endpoint.
+    pub(super) endpoint: Option<String>,
+    /// Whether it has never been seen running, and still has its options.
+    #[serde(default)]
+    pub(super) is_unstarted: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,30 +70,60 @@ impl RememberedRules {
         };
         let containers = load()
             .map_err(|error| Error::State { path: path.clone(), reason: error.to_string() })?;
-        Ok(Self { directory: directory.to_owned(), containers: RefCell::new(containers) })
+        Ok(Self { directory: directory.to_owned(), containers: containers.into(), lock: None })
     }
 
-    /// Notes a container's options and endpoint in a network.
-    pub(super) fn update(&self, container: &str, network: &str, endpoint: &ContainerEndpoint) {
-        let old = self.find(container, network);
-        let mut options = rule_options(endpoint);
-        if options.is_empty() {
-            let Some(old) = &old else { return };
-            options.clone_from(&old.options);
-        }
-        let has_changed =
-            old.is_none_or(|old| old.options != options || old.network_id != endpoint.network);
-        let attachment = Attachment {
-            network_id: endpoint.network.clone(),
-            options,
-            endpoint: (!endpoint.id.is_empty()).then(|| object_name(&endpoint.id)),
+    /// Opens the file that another process reads with [`Self::read_shared`].
+    pub(super) fn open_shared(directory: &Path) -> Result<Self, Error> {
+        let lock = || {
+            fs::create_dir_all(directory)?;
+            let lock = fs::File::open(directory)?;
+            lock.lock_shared().map(|()| lock)
         };
+        let lock = lock().map_err(|error| Error::System(directory.display().to_string(), error))?;
+        Ok(Self { lock: Some(lock), ..Self::open(directory)? })
+    }
+
+    /// The current contents; empty unless another process has the file open.
+    pub(super) fn read_shared(directory: &Path) -> Result<Self, Error> {
+        let is_open = fs::File::open(directory).is_ok_and(|file| file.try_lock().is_err());
+        if is_open { Self::open(directory) } else { Ok(Self::default()) }
+    }
+
+    /// Whether a container has rules in a network, or has had some.
+    pub(super) fn concerns(
+        &self,
+        container: &str,
+        network: &str,
+        endpoint: &ContainerEndpoint,
+    ) -> bool {
+        !rule_options(endpoint).is_empty() || self.find(container, network).is_some()
+    }
+
+    /// Notes a container's options and endpoint in the network with this name and ID.
+    pub(super) fn update(
+        &self,
+        container: &str,
+        (network, network_id): (&str, &str),
+        endpoint: &ContainerEndpoint,
+    ) {
+        let old = self.find(container, network);
+        let own_options = Some(rule_options(endpoint)).filter(|options| !options.is_empty());
+        let current_endpoint = (!endpoint.id.is_empty()).then(|| object_name(&endpoint.id));
+        let last_endpoint = current_endpoint.or_else(|| old.as_ref()?.endpoint.clone());
+        let is_unstarted = last_endpoint.is_none() && own_options.is_some();
+        let Some(options) = own_options.or_else(|| Some(old.as_ref()?.options.clone())) else {
+            return;
+        };
+        let network_id = network_id.to_owned();
+        let attachment = Attachment { network_id, options, endpoint: last_endpoint, is_unstarted };
+        if old.as_ref() == Some(&attachment) {
+            return;
+        }
         let mut containers = self.containers.borrow_mut();
         containers.entry(container.to_owned()).or_default().insert(network.to_owned(), attachment);
         drop(containers);
-        if has_changed {
-            self.save();
-        }
+        self.save();
     }
 
     /// The change that gives an endpoint its container's rules, in place of those with which it has
@@ -106,7 +135,8 @@ impl RememberedRules {
         endpoint: &ContainerEndpoint,
         current: &Value,
     ) -> Keys {
-        let remembered = self.find(container, network).map(|found| found.keys());
+        let scope = if self.lock.is_some() { Scope::Task } else { Scope::Container };
+        let remembered = self.find(container, network).map(|found| found.keys(scope));
         let is_waiting = current["acl"] == json!(WAITING_RULES);
         let is_open = current["container"].is_null() && current["acl"].is_null();
         let needs_patch = is_waiting || is_open && remembered.is_some();
@@ -119,13 +149,6 @@ impl RememberedRules {
         patch
     }
 
-    pub(super) fn forget_endpoint(&self, name: &str) {
-        let mut containers = self.containers.borrow_mut();
-        for attachment in containers.values_mut().flat_map(BTreeMap::values_mut) {
-            attachment.endpoint.take_if(|endpoint| endpoint == name);
-        }
-    }
-
     /// Forgets the containers whose IDs `exists` does not accept.
     pub(super) fn retain(&self, exists: impl Fn(&str) -> bool) {
         let removed = self.containers.borrow_mut().extract_if(.., |id, _| !exists(id)).count();
@@ -134,19 +157,13 @@ impl RememberedRules {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.containers.borrow().is_empty()
-    }
-
     fn find(&self, container: &str, network: &str) -> Option<Attachment> {
         self.containers.borrow().get(container)?.get(network).cloned()
     }
 
-    /// The attachments that `select` accepts, each with its network's name.
-    fn attachments(&self, select: impl Fn(&Attachment) -> bool) -> Vec<(String, Attachment)> {
-        let containers = self.containers.borrow();
-        let selected = containers.values().flatten().filter(|(_, attachment)| select(attachment));
-        selected.map(|(network, attachment)| (network.clone(), attachment.clone())).collect()
+    /// All attachments, each with its network's name.
+    pub(super) fn attachments(&self) -> Vec<(String, Attachment)> {
+        self.containers.borrow().values().cloned().flatten().collect()
     }
 
     fn save(&self) {
@@ -159,13 +176,14 @@ impl RememberedRules {
 }
 
 impl Attachment {
-    fn keys(&self) -> Keys {
+    fn keys(&self, scope: Scope) -> Keys {
         let options = self.options.iter().map(|(key, value)| (key.as_str(), json!(value)));
-        acl::endpoint_keys(options, Scope::Container)
+        acl::endpoint_keys(options, scope)
     }
 
-    fn restricts_names(&self) -> bool {
-        let policy = config::Access::from_json(&self.keys().into()).policy.unwrap_or_default();
+    pub(super) fn restricts_names(&self) -> bool {
+        let keys = self.keys(Scope::Container);
+        let policy = config::Access::from_json(&keys.into()).policy.unwrap_or_default();
         policy.filters_dns == Some(true)
             || policy.subjects().any(|subject| matches!(subject, Subject::Domain(..)))
     }
@@ -177,34 +195,13 @@ fn rule_options(endpoint: &ContainerEndpoint) -> BTreeMap<String, String> {
     options
 }
 
-impl Driver {
-    /// The keys for a new endpoint without rules, in the engine's network `id` and heddle's network
-    /// `name`. There are none unless it may belong to a container that has had rules there.
-    pub(super) async fn waiting_keys(&self, id: &str, name: &str) -> Result<Keys> {
-        let Some(engine) = self.engine.get() else { return Ok(Keys::new()) };
-        let mut candidates = self.remembered_rules.attachments(|attachment| {
-            attachment.network_id == id || self.state.find(&attachment.network_id).is_none()
-        });
-        if candidates.iter().any(|(_, attachment)| attachment.network_id != id)
-            && let Ok(Some(network)) = with_timeout(NAME_TIMEOUT, engine.network(id)).await
-        {
-            candidates.retain(|(name, _)| *name == network.name);
-        }
-        if candidates.iter().any(|(_, attachment)| attachment.endpoint.is_some()) {
-            let endpoints = self.api().await.network(name).await?.unwrap_or_default().endpoints;
-            candidates.retain(|(_, attachment)| {
-                attachment.endpoint.as_ref().is_none_or(|name| !endpoints.contains(name))
-            });
-        }
-        if candidates.is_empty() {
-            return Ok(Keys::new());
-        }
-        let mut options = vec![("acl", json!(WAITING_RULES)), ("acl_audit", false.into())];
-        if candidates.iter().any(|(_, attachment)| attachment.restricts_names()) {
-            options.push(("dns_filter", true.into()));
-        }
-        Ok(acl::endpoint_keys(options, Scope::Container))
+/// The keys of an endpoint that waits for its rules.
+pub(super) fn waiting_keys(filters_dns: bool) -> Keys {
+    let mut options = vec![("acl", json!(WAITING_RULES)), ("acl_audit", false.into())];
+    if filters_dns {
+        options.push(("dns_filter", true.into()));
     }
+    acl::endpoint_keys(options, Scope::Container)
 }
 
 #[cfg(test)]
@@ -222,9 +219,9 @@ mod tests {
         let open = || RememberedRules::open(directory.path());
         let ruled = endpoint(&json!({ "acl": "allow tcp to db", "other": "x" }));
         let plain = endpoint(&Value::Null);
-        open().unwrap().update("api", "shop", &ruled);
+        open().unwrap().update("api", ("shop", "n"), &ruled);
         let rules = open().unwrap();
-        rules.update("api", "shop", &plain);
+        rules.update("api", ("shop", "n"), &plain);
         let patch = |container, endpoint, current: Value| {
             Value::from(rules.patch(container, "shop", endpoint, &current))
         };
@@ -241,8 +238,20 @@ mod tests {
         assert_eq!(patch("db", &plain, json!({})), json!({}));
 
         rules.retain(|id| id != "api");
-        assert!(open().unwrap().is_empty());
+        assert!(open().unwrap().attachments().is_empty());
         fs::write(directory.path().join(FILE_NAME), r#"{"format":2,"containers":{}}"#).unwrap();
         assert!(open().unwrap_err().to_string().contains("unknown format 2"));
+    }
+
+    #[test]
+    fn a_reader_sees_the_rules_only_while_the_writer_has_them_open() {
+        let directory = tempfile::tempdir().unwrap();
+        let read = || RememberedRules::read_shared(directory.path()).unwrap().attachments().len();
+        let rules = RememberedRules::open_shared(directory.path()).unwrap();
+        rules.update("api", ("shop", "n"), &endpoint(&json!({ "acl": "deny any" })));
+        assert_eq!(read(), 1);
+        // A process that another test forks shares the lock until it executes its program.
+        rules.lock.as_ref().unwrap().unlock().unwrap();
+        assert_eq!(read(), 0);
     }
 }

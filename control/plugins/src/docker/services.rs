@@ -15,12 +15,14 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::aliases::Describer;
 use super::engine::{Engine, EngineError};
 use super::engine_objects::{Network, NodeState, Swarm};
 use super::error::WriteError;
 use super::host_services::HostServices;
 use super::pacing::Pacing;
 use super::problems::Problems;
+use super::remembered_rules::RememberedRules;
 use super::swarm_api::{self, Services, Status};
 use super::swarm_networks::SwarmNetworks;
 use super::swarm_objects::Service;
@@ -72,6 +74,7 @@ pub struct Watcher {
     service_problems: Problems,
     /// The problems that the log and the daemon have.
     reported_problems: Problems,
+    remembered_rules: Option<RememberedRules>,
 }
 
 /// The last list of swarm services that was submitted to heddle's cluster and fully processed, with
@@ -112,18 +115,27 @@ impl Watcher {
             unpromoted_since: None,
             service_problems: Problems::default(),
             reported_problems: Problems::default(),
+            remembered_rules: None,
         })
     }
 
+    /// Remembers the access rules of containers in the swarm's networks, in the state directory of
+    /// the managed plugin.
+    pub fn with_plugin_state(self, state: &Path) -> Result<Self, Error> {
+        Ok(Self { remembered_rules: Some(RememberedRules::open_shared(state)?), ..self })
+    }
+
     /// Keeps heddle's services and backends in sync with the swarm, until the future is dropped.
-    pub async fn watch(self) {
+    pub async fn watch(mut self) {
         let tasks = tasks::report_tasks(self.engine.clone(), self.client.clone());
         let service_changed = Notify::new();
         let events = notify_of_service_events(self.engine.clone(), &service_changed);
         let engine = self.engine.clone();
         let client = self.client.clone();
-        let describe =
-            async move || super::aliases::Describer::new(&engine, &client, None).run().await;
+        let remembered_rules = self.remembered_rules.take();
+        let describe = async move || {
+            Describer::of_swarm(&engine, &client, remembered_rules.as_ref()).run().await
+        };
         let descriptions =
             tasks::retry_event_stream("read the names of the swarm's containers", describe);
         let engine = self.engine.clone();

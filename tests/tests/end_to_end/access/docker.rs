@@ -1,10 +1,12 @@
 //! Rules in Compose files and `docker run`, under a real engine.
 
+use hickory_proto::rr::RecordType;
 use switch::access::log::Verdict;
 use tests::prelude::*;
 
-use super::internet::Internet;
+use super::internet::{Internet, LARGE_SITE};
 use super::log::parse_entries;
+use super::projects::probe::resolve;
 use crate::docker_hosts::INSTALL_COMPOSE;
 use crate::tutorial::run_blocks;
 
@@ -26,7 +28,8 @@ fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
     check_unenforced_rules(host);
     check_other_networks(host);
     check_resolvers(host);
-    check_reconnection(host);
+    check_own_resolvers(host);
+    check_reconnection(host, "-d heddle", "/var/lib/heddle");
     check_first_packets(host);
     super::proxy::check_suggestion(host);
     assert_eq!(internet.queries_with("secret"), [""; 0]);
@@ -84,26 +87,34 @@ fn check_second_suggestion(host: &Machine) {
     );
 }
 
-/// Reconnects a container without its options, as Compose does after a change of the network.
-fn check_reconnection(host: &Machine) {
-    const CREATE: &str = "docker network create -d heddle kept";
+/// Reconnects containers without their options, as Compose does after a change of the network. One
+/// of them has run, and one has only been created.
+pub(super) fn check_reconnection(host: &Machine, flags: &str, state: &str) {
+    let create = format!("docker network create {flags} kept");
     let script = "busybox nslookup secret-reconnected.example.net; wget -qO- 203.0.113.5; wget -qO- example.org";
-    let acl = "driver-opt=acl=allow tcp to domain:example.org";
+    let network = "--network 'name=kept,driver-opt=acl=allow tcp to domain:example.org'";
     host.run(&format!(
-        "{CREATE} && docker run --name ruled --network 'name=kept,{acl}' web sh -c '{script}' &&
+        "{create} && docker run --name ruled {network} web sh -c '{script}' &&
+         docker create --name unstarted {network} web sh -c '{script}' &&
          docker create --name free --network kept web sh -c 'wget -qO- example.net && wget -qO- 203.0.113.5'"
     ));
-    host.retry("grep example.org /var/lib/heddle/docker-rules.json");
-    host.run(&format!(
-        "docker network disconnect kept ruled && docker network disconnect kept free &&
-         docker network rm kept && {CREATE} && heddle upgrade &&
-         docker network connect kept ruled && docker network connect kept free"
-    ));
+    host.retry(&format!("grep -o example.org {state}/docker-rules.json | grep -c . | grep -x 2"));
+    let for_each = |action| {
+        host.run(&format!(
+            "for name in ruled unstarted free; do docker network {action} kept $name || exit; done"
+        ))
+    };
+    for_each("disconnect");
+    host.retry("docker network rm kept");
+    host.retry(&create);
+    host.run("heddle upgrade");
+    for_each("connect");
     let replies =
         |name| host.run(&format!("docker start --attach {name}")).matches("outside").count();
-    assert_eq!(["ruled", "free"].map(replies), [1, 2]);
-    host.run("docker rm ruled free && docker network rm kept");
-    host.retry("! grep kept /var/lib/heddle/docker-rules.json");
+    assert_eq!(["ruled", "unstarted", "free"].map(replies), [1, 1, 2]);
+    host.run("docker rm ruled unstarted free");
+    host.retry("docker network rm kept");
+    host.retry(&format!("! grep kept {state}/docker-rules.json"));
 }
 
 fn check_mistakes(host: &Machine) {
@@ -232,6 +243,33 @@ fn check_resolvers(host: &Machine) {
     host.retry("heddle show rules | grep 'agent.*unconfined in network open'");
     host.run("heddle doctor > /tmp/report; grep 'unconfined in network open' /tmp/report");
     host.run("docker rm --force agent peer");
+}
+
+/// A name server in another container, and one in the container itself, under a DNS filter.
+fn check_own_resolvers(host: &Machine) {
+    let network = "--network 'name=net,driver-opt=acl=allow tcp to domain:*.example.org";
+    host.run(&format!(
+        "docker run -d --name dns --network net --ip 10.63.0.53 web &&
+         docker run -d --name asking --dns 10.63.0.53 {network},ip=10.63.0.54' web &&
+         docker run -d --name serving --dns 127.0.0.1 {network}' web"
+    ));
+    let [dns, asking, serving] = ["dns", "asking", "serving"].map(|name| netns_of(host, name));
+    let server = Internet::default();
+    server.serve_dns(&dns, ip("10.63.0.53"));
+    let response = resolve(&asking, LARGE_SITE, RecordType::A, TIMEOUT).unwrap();
+    assert_eq!(response.additionals[0].data.ip_addr(), Some(ip("10.63.0.54")));
+    wait_for_server(&asking, (response.answers[0].data.ip_addr().unwrap(), 80));
+
+    let server = Internet::default();
+    server.serve_dns(&serving, ip("127.0.0.1"));
+    let lookup = |name| resolve(&serving, name, RecordType::A, TIMEOUT);
+    let address = lookup("www.example.org").unwrap().answers[0].data.ip_addr().unwrap();
+    assert_eq!(lookup("example.net"), None);
+    assert_eq!(server.queries_with("example"), ["www.example.org"]);
+    assert!(!serving.can_connect((address, 80), Duration::from_millis(300)));
+    assert_contains(&host.run("heddle show rules"), "admits no address");
+    host.run("! heddle observe --recent asking | grep 53/tcp");
+    host.run("docker rm --force dns asking serving");
 }
 
 fn send_queries(container: &Netns, server: SocketAddr) {

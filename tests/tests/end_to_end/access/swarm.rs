@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-use super::docker::netns_of;
+use super::docker::{check_reconnection, netns_of};
 use super::internet::Internet;
 use crate::docker_hosts::INSTALL_COMPOSE;
 use crate::swarm_networks::start_swarm;
@@ -62,6 +62,7 @@ fn the_rules_of_a_stack_hold_on_every_path() {
     for server in ["db", "tasks.db", "192.0.2.11:8081"] {
         assert_contains(&manager.error_of(&fetch("cron", server)), "refused");
     }
+    check_reconnection(manager, "-d heddle:swarm --attachable", "/var/lib/heddle/swarm");
     assert_eq!(internet.queries_with("secret"), [""; 0]);
 
     for (host, task) in [(manager, "shop_api"), (worker, "shop_db")] {
