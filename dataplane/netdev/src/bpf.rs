@@ -235,10 +235,27 @@ pub(crate) fn link_sk_lookup(
     program: BorrowedFd<'_>,
     netns: BorrowedFd<'_>,
 ) -> Result<OwnedFd, Errno> {
+    create_link(program, raw_fd(netns), BPF_SK_LOOKUP as u32, 0)
+}
+
+/// Attaches an XDP program to a device in this thread's namespace, with `XDP_FLAGS_*`. It stays
+/// attached until the returned link descriptor is closed.
+pub(crate) fn link_xdp(program: BorrowedFd<'_>, index: u32, flags: u32) -> Result<OwnedFd, Errno> {
+    create_link(program, index, BPF_XDP as u32, flags)
+}
+
+/// `target` is a descriptor or a device index, depending on the attach type.
+fn create_link(
+    program: BorrowedFd<'_>,
+    target: u32,
+    attach_type: u32,
+    flags: u32,
+) -> Result<OwnedFd, Errno> {
     let mut attributes = ZEROED_ATTRS;
     attributes.link_create.__bindgen_anon_1.prog_fd = raw_fd(program);
-    attributes.link_create.__bindgen_anon_2.target_fd = raw_fd(netns);
-    attributes.link_create.attach_type = BPF_SK_LOOKUP as u32;
+    attributes.link_create.__bindgen_anon_2.target_fd = target;
+    attributes.link_create.attach_type = attach_type;
+    attributes.link_create.flags = flags;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
     unsafe { bpf_new_fd(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
 }

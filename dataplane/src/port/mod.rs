@@ -75,6 +75,13 @@ pub trait Port: Send {
     /// `packets` is empty. Returns the counts of packets that were not transmitted.
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused;
 
+    /// Retries what earlier calls of [`transmit`](Self::transmit) left in the transmit ring, and
+    /// frees completed frames. Returns the number of descriptors that the device has still not
+    /// taken.
+    fn retry_transmit(&mut self, _pool: &mut Pool) -> u32 {
+        0
+    }
+
     /// The offloads that the device supports.
     fn capabilities(&self) -> Capabilities;
 

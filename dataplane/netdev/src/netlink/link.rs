@@ -83,6 +83,20 @@ impl Netlink {
         Ok(drops.unwrap_or(0))
     }
 
+    /// The received frames that the device dropped for lack of buffers (`rx_missed_errors`,
+    /// `rx_fifo_errors`).
+    pub fn receive_overruns(&mut self, index: u32) -> Result<u64, Error> {
+        let attributes = self.query_link_message(index, None)?.attributes;
+        let overruns = attributes.iter().find_map(|attribute| match attribute {
+            // Some drivers count a frame in both.
+            LinkAttribute::Stats64(counters) => {
+                Some(counters.rx_missed_errors.max(counters.rx_fifo_errors))
+            }
+            _ => None,
+        });
+        Ok(overruns.unwrap_or(0))
+    }
+
     /// How often the device has lost its carrier. The count wraps.
     pub fn carrier_losses(&mut self, index: u32) -> Result<u32, Error> {
         let attributes = self.query_link_message(index, None)?.attributes;

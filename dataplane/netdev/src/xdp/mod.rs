@@ -7,13 +7,14 @@
 //!
 //! Link and maps are pinned ([`Pins`]): while heddle is not running its frames are dropped, rather
 //! than answered by a host that does not know their connections. The next start adopts the pins;
-//! only [`Program::detach`] removes them.
+//! only [`Program::detach`] removes them. The packet generator's [`Selector`] is not pinned.
 
 mod attach;
 mod device;
 mod error;
 mod pins;
 mod rule;
+mod selector;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::include_bytes_aligned;
-use aya::maps::{MapData, PerCpuArray, XskMap};
+use aya::maps::{MapData, MapError, PerCpuArray, XskMap};
 use aya::programs::{ProgramError, Xdp};
 use aya_obj::programs::XdpAttachType;
 use rustix::io::Errno;
@@ -34,6 +35,7 @@ pub use self::rule::{
     BadRules, MAX_ADDRESSES, MAX_BLOCKS, MAX_MACS, MAX_TUNNELS, PortRange, Rule, SpiPrefix,
     Transport,
 };
+pub use self::selector::{Selection, Selector};
 pub use super::netlink::xdp::Mode;
 #[doc(hidden)]
 pub use crate::released::xdp::*;
@@ -71,6 +73,15 @@ pub struct Counters {
     /// VXLAN packets on heddle's UDP port with an unknown VNI, which may belong to a kernel VXLAN
     /// device; included in `passed`.
     pub unknown_vni: u64,
+}
+
+impl Counters {
+    fn read(map: &PerCpuArray<MapData, [u64; 6]>) -> Result<Self, MapError> {
+        let counts = map.get(&0, 0)?;
+        let [taken, passed, unserved, malformed, fragments, unknown_vni] =
+            std::array::from_fn(|index| counts.iter().map(|per_cpu| per_cpu[index]).sum());
+        Ok(Self { taken, passed, unserved, malformed, fragments, unknown_vni })
+    }
 }
 
 /// heddle's XDP program for one device. Dropping it does not detach it.
@@ -219,11 +230,7 @@ impl Program {
 
     /// The counters, summed over CPUs.
     pub fn counters(&self) -> Result<Counters, Error> {
-        let cpu_counts = self.counters.get(&0, 0);
-        let counts = cpu_counts.map_err(self.device.wrap_error("read the XDP counters"))?;
-        let [taken, passed, unserved, malformed, fragments, unknown_vni] =
-            std::array::from_fn(|index| counts.iter().map(|per_cpu| per_cpu[index]).sum());
-        Ok(Counters { taken, passed, unserved, malformed, fragments, unknown_vni })
+        Counters::read(&self.counters).map_err(self.device.wrap_error("read the XDP counters"))
     }
 
     fn loaded_xdp(&mut self) -> Result<&mut Xdp, Cause> {

@@ -116,6 +116,15 @@ pub fn open_filtered(
     Ok(sockets)
 }
 
+/// Opens a socket that receives only ARP and neighbour discovery, for any multicast group.
+pub fn open_for_neighbors(index: u32) -> Result<Socket, SocketError> {
+    let options = Options { membership: Membership::AllMulticast, ..Options::default() };
+    let socket = open_bound(index, &options)?;
+    let result = sockopt::attach_filter(&socket, &filter::NEIGHBOR_FILTER);
+    result.map_err(|source| SocketError { index, step: "attach a filter", source })?;
+    Ok(socket)
+}
+
 /// Replaces the filter of a socket that was [opened](open) for `frames` by a BPF program.
 pub fn replace_filter(socket: impl AsFd, frames: Frames, program: impl AsFd) -> Result<(), Errno> {
     match sockopt::attach_program(&socket, &program) {

@@ -79,6 +79,8 @@ pub struct AfXdp {
     stats_handle: Arc<Meter>,
     /// Whether a hot restart has handed the rings and their frames to another process.
     is_handed_off: bool,
+    /// See [`AfXdp::busy_polled`].
+    is_busy_polled: bool,
 }
 
 impl AfXdp {
@@ -90,6 +92,13 @@ impl AfXdp {
     /// Populates the fill ring from the worker's pool, so that arriving frames are queued for it.
     pub fn fill(&mut self, pool: &mut Pool) {
         self.refill(pool);
+    }
+
+    /// Makes receiving from an empty ring in copy mode free of system calls, for a thread that
+    /// polls many queues without a pause. The port then does not report [`ReceiveStatus::Gone`].
+    #[must_use]
+    pub fn busy_polled(self) -> Self {
+        Self { is_busy_polled: !self.socket.zero_copy, ..self }
     }
 
     /// The socket, for the map of the device's XDP program.
@@ -167,6 +176,12 @@ impl Port for AfXdp {
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         self.reclaim_completed(&mut |frame| pool.give(frame));
         self.send(pool, packets)
+    }
+
+    fn retry_transmit(&mut self, pool: &mut Pool) -> u32 {
+        self.reclaim_completed(&mut |frame| pool.give(frame));
+        self.kick_tx(&mut 1, &mut |frame| pool.give(frame));
+        self.socket.tx.pending_count()
     }
 
     fn capabilities(&self) -> Capabilities {

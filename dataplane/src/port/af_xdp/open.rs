@@ -146,6 +146,7 @@ impl AfXdp {
             kernel_drops: 0,
             stats_handle,
             is_handed_off: false,
+            is_busy_polled: false,
         }
     }
 }

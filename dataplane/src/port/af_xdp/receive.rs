@@ -90,6 +90,9 @@ impl AfXdp {
     /// Polls the socket when the ring is empty. This makes a zero-copy driver check the fill ring,
     /// and is the only way to detect that the device is gone.
     pub(super) fn poll_status(&mut self) -> ReceiveStatus {
+        if self.is_busy_polled {
+            return ReceiveStatus::Empty;
+        }
         let mut empty_buffer = [0; 0];
         match rustix::net::recv(self.socket(), &mut empty_buffer, RecvFlags::DONTWAIT) {
             Err(error) if is_device_gone(error) => ReceiveStatus::Gone,
