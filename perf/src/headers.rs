@@ -84,6 +84,21 @@ pub(crate) fn udp_datagram(source_port: u16, destination_port: u16, payload: &[u
     [header.as_bytes(), payload].concat()
 }
 
+/// The ethertype behind up to two VLAN tags, or zero if the frame ends before it, and the offset
+/// of its payload.
+#[inline(always)]
+pub(crate) fn ethertype_and_offset(frame: &[u8]) -> (u16, usize) {
+    let mut offset = ethernet::HEADER_LEN;
+    loop {
+        let field = frame.get(offset - 2..).and_then(<[u8]>::first_chunk);
+        let ethertype = field.map_or(0, |field| u16::from_be_bytes(*field));
+        if !ethernet::is_tag(ethertype) || offset == ethernet::HEADER_LEN + 2 * ethernet::TAG_LEN {
+            return (ethertype, offset);
+        }
+        offset += ethernet::TAG_LEN;
+    }
+}
+
 /// A header's length field. It saturates at 65,535 bytes.
 pub(crate) fn length_field(bytes: usize) -> U16 {
     U16::new(u16::try_from(bytes).unwrap_or(u16::MAX))

@@ -240,7 +240,12 @@ pub(super) enum Command {
     /// netavark invokes heddle through a link in its plugin directory.
     #[command(subcommand)]
     Netavark(Netavark),
-    /// Run benchmarks and generate traffic.
+    /// Send test traffic, and measure loss, reordering and latency.
+    ///
+    /// Sends numbered frames, or a capture, on one device and checks them on another. `heddle perf
+    /// gen` is the same command.
+    Gen(Box<super::generate::Generate>),
+    /// Find a device's throughput, reflect test traffic, and run benchmarks.
     #[command(subcommand)]
     Perf(super::perf::Perf),
     #[command(flatten)]

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Get started", &["run", "check", "setup", "status", "doctor", "lab"]),
     (
         "Connect containers, virtual machines and hosts",
@@ -10,9 +10,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     ("See connections, and restrict them", &["observe", "policy"]),
     ("Find a problem", &["explain", "show", "top", "trace", "capture", "replay"]),
+    ("Generate traffic, and measure a network", &["gen", "perf"]),
     ("Operate the daemon", &["reload", "upgrade", "stop", "fingerprint", "migrate-networks"]),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
-    ("Develop and package", &["perf", "schema", "completions", "man"]),
+    ("Develop and package", &["schema", "completions", "man"]),
 ];
 
 pub(super) fn with_groups(command: Command) -> Command {

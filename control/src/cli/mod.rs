@@ -170,7 +170,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Perf(Perf::Deadlines(options)) => perf::run_deadlines(options),
         Command::Perf(Perf::Chart { report }) => perf::print_chart(&report),
         Command::Perf(Perf::Diff(options)) => perf::print_diff(&options),
-        Command::Perf(Perf::Gen(options)) => generate::run(&options),
+        Command::Gen(options) | Command::Perf(Perf::Gen(options)) => generate::run(&options),
+        Command::Perf(Perf::Reflect(options)) => generate::run_reflector(&options),
         Command::Contract(contract) => contracts::run(&contract),
     }
 }

@@ -19,7 +19,7 @@ use model::{Desired, Inventory, Link};
 use pipelines::tables::Tables;
 use switch::adjacency::PeerPaths;
 
-use super::generate::Generate;
+use super::generate::{Generate, Reflect};
 use super::lab::{cancel_on_signals, executable_path};
 use super::search::SearchArgs;
 use super::{Failure, print, print_json};
@@ -34,6 +34,8 @@ pub(super) enum Perf {
     /// Send frames on one device and check them on another for loss, reordering, corruption and
     /// latency.
     Gen(Box<Generate>),
+    /// Return the frames of `heddle gen --reflector` from a second machine, and count them.
+    Reflect(Reflect),
     /// Find the highest rate between two devices with no loss, and with 0.5 % loss.
     ///
     /// Uses the method of RFC 9971 (MLRsearch): each trial's rate depends on earlier results, until

@@ -3,13 +3,19 @@
 
 use std::time::Duration;
 
-use netdev::xdp::Pins;
+use netdev::xdp::{Pins, Selection};
 use thiserror::Error;
 
 use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
+use super::live::LiveRates;
 use super::memory::{self, MemoryWorker};
+use super::neighbors::Responder;
+use super::outcome::{DeviceCounts, Outcome};
 use super::pace::to_duration;
-use super::tester::{Amount, Plan, Run, Source, Tester};
+use super::reflector;
+use super::setup::{Attached, Setup, SetupError};
+use super::stream::Share;
+use super::tester::{Amount, Plan, Run, Source, Tester, Timeouts};
 use crate::cancel::Cancel;
 use crate::pipeline;
 
@@ -37,42 +43,106 @@ pub struct Bench {
     tester: Tester,
     /// Must be declared after `tester`, so that the ports outlive it on drop.
     ports: BenchPorts,
+    timeouts: Timeouts,
+    has_reflector: bool,
 }
 
 enum BenchPorts {
-    Devices(Box<OpenDevices>),
+    Devices { devices: Box<OpenDevices>, _responders: Vec<Responder> },
     Memory { _worker: MemoryWorker },
 }
 
 impl Bench {
-    /// Sends on one device, and verifies what arrives on `receiver`, if there is one.
+    /// Opens the devices of `setup`, and takes only the generator's own frames from them.
+    pub fn open(setup: Setup<'_>, source: Source, cancel: &Cancel) -> Result<Self, SetupError> {
+        let has_reflector = setup.has_reflector;
+        let Attached { tester, devices, responders } = setup.open(source, cancel)?;
+        let ports = BenchPorts::Devices { devices: Box::new(devices), _responders: responders };
+        let mut bench = Self { has_reflector, ..Self::new(tester, ports) };
+        if has_reflector && !reflector::open_session(&mut bench.tester) {
+            return Err(SetupError::NoReflector);
+        }
+        Ok(bench)
+    }
+
+    /// Sends on one device, and takes and verifies all that arrives on `receiver`, if there is one.
+    /// Nothing is pinned, so `_pins` is not used.
     pub fn between(
-        pins: &Pins,
+        _pins: &Pins,
         sender: (DeviceRef<'_>, SendBackend),
         receiver: Option<DeviceRef<'_>>,
         source: Source,
     ) -> Result<Self, BenchError> {
-        let (devices, io) = devices::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(io, source), ports: BenchPorts::Devices(Box::new(devices)) })
+        let roles = devices::roles(sender, receiver.map(|device| (device, Selection::All)))?;
+        let sinks = vec![source.sink()];
+        let (devices, workers) = devices::open_workers(&roles, vec![vec![(source, Share::ALL)]])?;
+        let ports = BenchPorts::Devices { devices: Box::new(devices), _responders: Vec::new() };
+        Ok(Self::new(Tester::with_workers(workers, Vec::new(), sinks), ports))
     }
 
     /// Sends through heddle's pipeline on in-memory ports, with a worker on `core`.
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
         let (worker, io) = memory::open(core, source.destinations())?;
-        let ports = BenchPorts::Memory { _worker: worker };
-        Ok(Self { tester: Tester::new(io, source), ports })
+        Ok(Self::new(Tester::new(io, source), BenchPorts::Memory { _worker: worker }))
     }
 
-    /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
+    fn new(tester: Tester, ports: BenchPorts) -> Self {
+        Self { tester, ports, timeouts: Timeouts::default(), has_reflector: false }
+    }
+
+    /// Why devices are used through packet sockets instead of AF_XDP.
+    pub fn fallbacks(&self) -> impl Iterator<Item = &str> {
+        let cards = self.devices().into_iter().flat_map(|devices| &devices.cards);
+        cards.filter_map(|card| card.fallback.as_deref())
+    }
+
+    /// Shows the rates until the result is dropped, if standard error is a terminal. The display's
+    /// thread inherits the caller's affinity.
+    pub fn show_live_rates(&self) -> Option<LiveRates> {
+        self.tester.show_live_rates()
+    }
+
+    /// Sets how long [`Bench::trial`] and [`Bench::trials`] wait for frames.
+    pub fn set_timeouts(&mut self, timeouts: Timeouts) {
+        self.timeouts = timeouts;
+    }
+
+    /// Runs one trial, and returns the result of the direction from the sender to the receiver.
+    pub fn trial(&mut self, plan: &Plan, cancel: &Cancel) -> Outcome {
+        self.trials(plan, cancel).swap_remove(0)
+    }
+
+    /// Runs one trial, and returns the result of each direction.
+    pub fn trials(&mut self, plan: &Plan, cancel: &Cancel) -> Vec<Outcome> {
+        self.measure(plan, self.timeouts, cancel)
+    }
+
+    /// Sets how long [`Bench::run`] waits for missing frames after the last arrival. The default is
+    /// 50 ms.
     pub fn set_drain_timeout(&mut self, timeout: Duration) {
         self.tester.drain_timeout = timeout;
     }
 
     /// Sends and receives the traffic that `plan` describes, on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
-        let missed_before = self.missed_frames();
-        let run = self.tester.run(plan, cancel);
-        Run { missed: self.missed_frames() - missed_before, ..run }
+        self.measure(plan, self.tester.run_timeouts(), cancel).swap_remove(0).into()
+    }
+
+    fn measure(&mut self, plan: &Plan, timeouts: Timeouts, cancel: &Cancel) -> Vec<Outcome> {
+        let has_session = self.has_reflector && reflector::open_session(&mut self.tester);
+        let before = self.devices().map(OpenDevices::counters).unwrap_or_default();
+        let counts = self.tester.trial(plan, timeouts, cancel);
+        let mut device_counts: [DeviceCounts; 2] =
+            self.devices().map(|devices| devices.counts_since(&before)).unwrap_or_default();
+        if has_session && let Some(report) = reflector::query(&mut self.tester) {
+            device_counts[0].at_reflector = Some(report.arrived(counts[0].offered.sent));
+            device_counts[0].missed += report.dropped;
+        }
+        counts
+            .into_iter()
+            .zip(device_counts)
+            .map(|(own, devices)| Outcome::new(own, devices))
+            .collect()
     }
 
     /// Counts all arriving frames without verifying them, for a switch that encapsulates or
@@ -106,10 +176,10 @@ impl Bench {
         Some(to_duration(end.0 - start.0).as_nanos() as f64 / (last_count - first_count) as f64)
     }
 
-    fn missed_frames(&self) -> u64 {
+    fn devices(&self) -> Option<&OpenDevices> {
         match &self.ports {
-            BenchPorts::Devices(devices) => devices.missed(),
-            BenchPorts::Memory { .. } => 0,
+            BenchPorts::Devices { devices, .. } => Some(devices),
+            BenchPorts::Memory { .. } => None,
         }
     }
 
@@ -117,7 +187,7 @@ impl Bench {
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
         match self.ports {
-            BenchPorts::Devices(devices) => Ok(devices.close()?),
+            BenchPorts::Devices { devices, .. } => Ok(devices.close()?),
             BenchPorts::Memory { .. } => Ok(()),
         }
     }

@@ -1,27 +1,31 @@
 //! Opens the devices on which the generator sends and receives, with AF_XDP or packet sockets.
 
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use dataplane::ids::PortId;
+use dataplane::ids::MacAddr;
 use dataplane::memory::{Arena, ArenaError, Geometry, Ledger};
-use dataplane::port::af_packet::socket::{self, SocketError};
-use dataplane::port::af_xdp::{self, AfXdp, Claim, ClaimError, Peer, Queue, Settings, Umem};
-use dataplane::port::{Port, af_packet};
-use netdev::netlink::{self, Netlink};
+use dataplane::port::af_packet::socket::SocketError;
+use dataplane::port::af_xdp::{self, ClaimError, Umem};
+use netdev::netlink;
 use netdev::netns::{self, Netns};
-use netdev::xdp::Pins;
+use netdev::xdp::{Pins, Selection};
+use rustix::event::{PollFd, PollFlags, poll};
 use thiserror::Error;
 
-use super::tester::TesterIo;
+use super::card::{AssignedPort, Card, CardCounters, Role, find_link};
+use super::outcome::DeviceCounts;
+use super::sender::Lane;
+use super::stream::Share;
+use super::tester::{Source, TesterIo};
+use super::worker::{CoreIo, Worker};
 
-/// Receive buffers per queue, for the frames that arrive while the tester is sending.
-const RX_BUFFERS: u32 = 4096;
+/// A core's small buffers for two transmit rings, their completion rings and its batches.
+const TX_BUFFERS: usize = 5 * 1024;
 
-/// Packet memory for both devices, their transmit rings and frames in flight. Jumbo frames use the
-/// large buffers.
-const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
+/// A core's large buffers, for jumbo frames and GSO packets.
+const LARGE_BUFFERS: usize = 512;
 
 /// The I/O backend for sending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,93 +64,138 @@ pub enum DeviceError {
     Claim(#[from] ClaimError),
 }
 
-/// How long to retry binding an AF_XDP socket while the device queue is still bound to a closed
-/// one.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Holds the receiving device and the UMEM while the tester runs.
+/// Holds the devices and the UMEM while the tester runs.
 #[derive(Debug)]
 pub struct OpenDevices {
-    rx_claim: Option<(Netns, Claim)>,
+    pub(super) cards: Vec<Card>,
     _umem: Umem,
 }
 
+/// A core's memory and ports, and the index of the port that sends each direction.
+type Core = (CoreIo, Vec<usize>);
+
 /// Opens the sending device, and optionally a receiving device, all of whose traffic is redirected
-/// to the tester. They may be the same device.
+/// to the tester. They may be the same device. Nothing is pinned, so `_pins` is not used.
 pub fn open(
-    pins: &Pins,
-    (sender, backend): (DeviceRef<'_>, SendBackend),
+    _pins: &Pins,
+    sender: (DeviceRef<'_>, SendBackend),
     receiver: Option<DeviceRef<'_>>,
 ) -> Result<(OpenDevices, TesterIo), DeviceError> {
-    let pool = Arena::create(POOL_GEOMETRY)?.remove(0);
-    let umem_ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
-    let umem = sender.netns.run(|| Umem::register(umem_ledger))??;
-    let mut ports: Vec<Box<dyn Port>> = Vec::new();
-    let mut receiver_claim = None;
-    if let Some(DeviceRef { netns, device }) = receiver {
-        let port_and_buffers = (PortId(1), RX_BUFFERS);
-        let attach_xdp = || Ok(Claim::take(&umem, pins, device, port_and_buffers)?);
-        let (claim, queues) = netns.run(|| retry_while_busy(attach_xdp))??;
-        ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
-        receiver_claim = Some((Netns::open(netns.path())?, claim));
-    }
-    // If the same device sends and receives, reuse the receiving socket, because a queue can have
-    // only one AF_XDP socket.
-    let is_also_sender = |receiver: DeviceRef<'_>| {
-        let is_same_netns = receiver.netns.identity()? == sender.netns.identity()?;
-        Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
-    };
-    if !receiver.map(is_also_sender).transpose()?.unwrap_or(false) {
-        let try_open = || open_sender(&umem, sender.device, backend);
-        ports.insert(0, sender.netns.run(|| retry_while_busy(try_open))??);
-    }
-    Ok((OpenDevices { rx_claim: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
+    let roles = roles(sender, receiver.map(|device| (device, Selection::All)))?;
+    let (devices, mut cores) = open_cores(&roles, 1)?;
+    let (CoreIo { pool, mut ports, .. }, transmit_ports) = cores.remove(0);
+    ports.swap(0, transmit_ports[0]);
+    Ok((devices, TesterIo { pool, ports: ports.into_iter().map(|entry| entry.port).collect() }))
 }
 
-/// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's
-/// queue asynchronously (`xp_put_pool`), so the previous run's socket may still be bound.
-fn retry_while_busy<T>(open: impl Fn() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
-    let started = Instant::now();
-    loop {
-        match open() {
-            Err(DeviceError::Socket(error) | DeviceError::Claim(ClaimError::Socket(error)))
-                if error.is_busy() && started.elapsed() < BUSY_TIMEOUT =>
-            {
-                thread::sleep(Duration::from_millis(20));
-            }
-            result => return result,
+/// The roles for one direction: the sender's first. A device that also receives has only one.
+pub(super) fn roles<'a>(
+    (sender, backend): (DeviceRef<'a>, SendBackend),
+    receiver: Option<(DeviceRef<'a>, Selection<'a>)>,
+) -> Result<Vec<Role<'a>>, DeviceError> {
+    let sending =
+        Role { device: sender, sends: Some((0, backend)), receives: None, may_share: false };
+    let Some((device, selection)) = receiver else { return Ok(vec![sending]) };
+    let receives = Some((0, selection));
+    if device.device == sender.device && device.netns.identity()? == sender.netns.identity()? {
+        return Ok(vec![Role { receives, ..sending }]);
+    }
+    Ok(vec![sending, Role { device, sends: None, receives, ..sending }])
+}
+
+/// Opens the devices for the cores. `directions` has each direction's frames for each core, and the
+/// role with the same index sends them.
+pub(super) fn open_workers(
+    roles: &[Role<'_>],
+    directions: Vec<Vec<(Source, Share)>>,
+) -> Result<(OpenDevices, Vec<Worker>), DeviceError> {
+    let (devices, cores) = open_cores(roles, directions[0].len())?;
+    let (cores, transmit_ports): (Vec<_>, Vec<_>) = cores.into_iter().unzip();
+    let mut workers = Vec::from_iter(cores.into_iter().map(|io| Worker { io, lanes: Vec::new() }));
+    for (direction, parts) in directions.into_iter().enumerate() {
+        let mtu = devices.cards[direction].link.mtu as usize;
+        for (core, (source, share)) in parts.into_iter().enumerate() {
+            let port = transmit_ports[core][direction];
+            workers[core].lanes.push(Lane { source, share, port, mtu });
         }
     }
+    Ok((devices, workers))
 }
 
-/// Opens the sending port without an XDP program, so the kernel still gets what the device
-/// receives.
-fn open_sender(
-    umem: &Umem,
-    name: &str,
-    backend: SendBackend,
-) -> Result<Box<dyn Port>, DeviceError> {
-    let link = Netlink::open()?.link(name)?;
-    let link = link.ok_or_else(|| ClaimError::NoDevice(name.to_owned()))?;
-    if backend == SendBackend::PacketSocket {
-        let socket = socket::open(link.index, &socket::Options::default())?.remove(0);
-        return Ok(Box::new(af_packet::Queue::new(PortId(0), socket)));
+pub(super) fn open_cores(
+    roles: &[Role<'_>],
+    count: usize,
+) -> Result<(OpenDevices, Vec<Core>), DeviceError> {
+    let attach = |role: &Role<'_>| role.device.netns.run(|| Card::attach(role))?;
+    let mut cards = roles.iter().map(attach).collect::<Result<Vec<_>, _>>()?;
+    let rx_buffers: usize = cards.iter().map(|card| card.rx_buffers_per_core(count)).sum();
+    let owners = u16::try_from(count).unwrap_or(u16::MAX);
+    let pools =
+        Arena::create(Geometry { owners, small: rx_buffers + TX_BUFFERS, runs: LARGE_BUFFERS })?;
+    let ledger = Arc::new(Ledger::new(Arc::clone(pools[0].arena())));
+    // A namespace can have only one such registration, so a private one leaves room for others.
+    let umem = netns::isolated(|| Umem::register(ledger))??;
+    let new_core = |pool| (CoreIo::new(pool, Vec::new()), Vec::new());
+    let mut cores: Vec<Core> = pools.into_iter().map(new_core).collect();
+    for (card, role) in cards.iter_mut().zip(roles) {
+        let ports = role.device.netns.run(|| card.open_ports(role, &umem, count))??;
+        for AssignedPort { core, sends, port } in ports {
+            let (io, transmit_ports) = &mut cores[core];
+            transmit_ports.extend(sends.then_some(io.ports.len()));
+            io.ports.push(port);
+        }
     }
-    let queue = Queue { device: link.index, number: 0 };
-    let settings = Settings { port: PortId(0), queue, frames: 1, peer: Peer::Wire };
-    Ok(Box::new(AfXdp::open(umem, settings)?))
+    Ok((OpenDevices { cards, _umem: umem }, cores))
+}
+
+/// Sleeps until a socket is readable, a signal arrives, or the timeout has passed.
+pub(super) fn wait_until_readable<'a>(
+    sockets: impl IntoIterator<Item = BorrowedFd<'a>>,
+    timeout: Duration,
+) {
+    let readable = |socket| PollFd::from_borrowed_fd(socket, PollFlags::IN);
+    let mut sockets = Vec::from_iter(sockets.into_iter().map(readable));
+    // Callers read their sockets next, whatever the result is.
+    let _ = poll(&mut sockets, timeout.try_into().ok().as_ref());
+}
+
+impl DeviceRef<'_> {
+    /// The device's MAC address.
+    pub fn mac(self) -> Result<MacAddr, DeviceError> {
+        Ok(self.netns.run(|| find_link(self.device))??.mac)
+    }
 }
 
 impl OpenDevices {
     /// Frames that arrived but were dropped because the tester fell behind. The system under test
     /// did not lose them.
     pub fn missed(&self) -> u64 {
-        self.rx_claim.as_ref().map_or(0, |(_, claim)| claim.lost())
+        let receivers = self.cards.iter().filter(|card| card.receives.is_some());
+        receivers.map(|card| card.counters().missed).sum()
     }
 
-    /// Releases the receiving device. Close the tester first.
+    /// Releases the devices, as dropping does. Close the tester first.
     pub fn close(self) -> Result<(), DeviceError> {
-        let Some((netns, claim)) = self.rx_claim else { return Ok(()) };
-        Ok(netns.run(|| claim.release())??)
+        Ok(())
+    }
+
+    pub(super) fn counters(&self) -> Vec<CardCounters> {
+        self.cards.iter().map(Card::counters).collect()
+    }
+
+    /// What each of two directions has counted since [`OpenDevices::counters`] returned `before`.
+    pub(super) fn counts_since(&self, before: &[CardCounters]) -> [DeviceCounts; 2] {
+        let mut counts = [DeviceCounts::default(); 2];
+        for (card, before) in self.cards.iter().zip(before) {
+            let now = card.counters();
+            if let Some(direction) = card.sends {
+                counts[direction].unsent = now.unsent.saturating_sub(before.unsent);
+            }
+            if let Some(direction) = card.receives {
+                counts[direction].missed = now.missed.saturating_sub(before.missed);
+                counts[direction].foreign = now.passed.saturating_sub(before.passed);
+            }
+        }
+        counts
     }
 }

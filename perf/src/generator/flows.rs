@@ -34,6 +34,26 @@ impl AddressRange {
         }
         MacAddr::from_u64(self.mac.to_u64().wrapping_add(number.into()) & 0xffff_ffff_ffff)
     }
+
+    /// The number of distinct MAC addresses.
+    pub(super) fn mac_count(&self) -> u32 {
+        if self.routed { 1 } else { self.count }
+    }
+
+    pub(super) fn has_mac(&self, mac: MacAddr) -> bool {
+        mac.to_u64().wrapping_sub(self.mac.to_u64()) < self.mac_count().into()
+    }
+
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        let offset = match (self.address, address) {
+            (IpAddr::V4(first), IpAddr::V4(other)) => {
+                other.to_bits().wrapping_sub(first.to_bits()).into()
+            }
+            (IpAddr::V6(first), IpAddr::V6(other)) => other.to_bits().wrapping_sub(first.to_bits()),
+            _ => return false,
+        };
+        offset < self.count.into()
+    }
 }
 
 /// The order in which flows send.
@@ -78,12 +98,25 @@ pub(super) struct FlowAddresses {
 }
 
 impl Flows {
-    /// The addresses and source port of `flow` for its connection number `connection`. Flows from
-    /// one source host get distinct ports, until the ports run out.
+    /// The most flows that certainly differ in their addresses or source ports.
+    pub fn max_distinct(&self) -> u64 {
+        u64::from(self.sources.count) * u64::from(SOURCE_PORT_SPAN.1)
+    }
+
+    /// The addresses and source port of `flow` for its connection number `connection`. Flows
+    /// between two hosts get distinct ports, until the ports run out.
     #[inline(always)]
     pub(super) fn addresses_of(&self, flow: u32, connection: u32) -> FlowAddresses {
         let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
-        let destination = flow.wrapping_add(index_in_source) % self.destinations.count;
+        // Consecutive flows pass through the larger range. After each pass, the smaller range is
+        // shifted by one, so that all pairs of hosts occur.
+        let (source, destination) = if self.sources.count >= self.destinations.count {
+            (source, (source + index_in_source) % self.destinations.count)
+        } else {
+            let (destination, pass) =
+                (flow % self.destinations.count, flow / self.destinations.count);
+            ((destination + pass) % self.sources.count, destination)
+        };
         let flows_per_source = self.count.div_ceil(self.sources.count);
         let port_offset = index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source))
             % SOURCE_PORT_SPAN.1;
@@ -111,7 +144,7 @@ impl Samples {
         let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
         let values = match order {
             Order::RoundRobin => (0..count).collect(),
-            Order::Uniform => (0..length).map(|_| random.below(count)).collect(),
+            Order::Uniform => shuffled(count, length, random),
             Order::Zipf(exponent) => {
                 let weights = (1..=count).map(|rank| f64::from(rank).powf(-exponent));
                 weighted(weights, length, random)
@@ -125,6 +158,12 @@ impl Samples {
         Self { values: weighted(weights, MIN_SAMPLES, random), next: 0 }
     }
 
+    /// The samples that leave `remainder` when they are divided by `divisor`.
+    pub(super) fn with_remainder(&self, remainder: u32, divisor: u32) -> Self {
+        let values = self.values.iter().copied().filter(|value| value % divisor == remainder);
+        Self { values: values.collect(), next: 0 }
+    }
+
     #[inline(always)]
     pub(super) fn next(&mut self) -> u32 {
         let sample = self.values[self.next];
@@ -134,6 +173,16 @@ impl Samples {
         }
         sample
     }
+}
+
+/// About `length` numbers in random order, in which all below `count` are equally frequent.
+fn shuffled(count: u32, length: usize, random: &mut Random) -> Vec<u32> {
+    let mut values: Vec<_> =
+        (0..count).cycle().take(length.next_multiple_of(count as usize)).collect();
+    for last in (1..u32::try_from(values.len()).unwrap_or(u32::MAX)).rev() {
+        values.swap(last as usize, random.below(last + 1) as usize);
+    }
+    values
 }
 
 /// Draws indices by binary search in the cumulative weights.
@@ -186,6 +235,32 @@ mod tests {
         let macs: HashSet<_> = tuples.iter().map(|addresses| addresses.macs[0]).collect();
         assert_eq!(macs.len(), 67);
         assert!(macs.contains(&MacAddr([2, 0, 0, 0, 1, 0])), "carries go on to the next octet");
+    }
+
+    #[test]
+    fn flows_cover_both_ranges_exactly_and_then_all_pairs() {
+        for (sources, destinations) in [(1, 100), (100, 1), (4, 4), (6, 4), (3, 67), (2, 8)] {
+            let ranges = Flows {
+                sources: host_range(sources),
+                destinations: host_range(destinations),
+                ..flows(1)
+            };
+            let pairs = |count| -> HashSet<_> {
+                let flows = Flows { count, ..ranges };
+                (0..count).map(|flow| flows.addresses_of(flow, 0).host_offsets).collect()
+            };
+            for (side, count) in [sources, destinations].into_iter().enumerate() {
+                let hosts = pairs(sources.max(destinations)).into_iter().map(|pair| pair[side]);
+                assert_eq!(hosts.collect::<HashSet<_>>(), (0..count).collect());
+            }
+            assert_eq!(pairs(sources * destinations).len(), (sources * destinations) as usize);
+        }
+    }
+
+    #[test]
+    fn uniform_order_includes_every_flow() {
+        let samples = Samples::for_flows(100_003, Order::Uniform, &mut Random(67));
+        assert_eq!(HashSet::<u32>::from_iter(samples.values).len(), 100_003);
     }
 
     #[test]

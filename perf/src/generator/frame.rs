@@ -54,8 +54,6 @@ pub(super) struct Template {
     pub(super) l3: usize,
     pub(super) l4: usize,
     pub(super) payload: usize,
-    /// The one's-complement sum of the payload, without the generator's trailer.
-    pub(super) body: Sum,
     /// The one's-complement sum of the pseudo-header's protocol and length.
     pub(super) pseudo_header_sum: Sum,
 }
@@ -72,7 +70,6 @@ impl Template {
             return Err(StreamSpecError::TooShort { size, least: min_len });
         }
         let payload = random_payload(usize::from(size) - headers_len);
-        let body_sum = Sum::of(&payload[..payload.len() - STAMP_LEN]);
         let segment = transport.build_segment(is_ipv4, flows.port, &payload);
         let protocol = transport.protocol(is_ipv4);
         let (ethertype, packet) = match is_ipv4 {
@@ -93,7 +90,6 @@ impl Template {
             l3: l2 + l3,
             l4: l2 + l4,
             payload: l2 + headers_len,
-            body: body_sum,
             pseudo_header_sum: checksum::pseudo_v4([0; 4], [0; 4], protocol, segment_length),
         })
     }
@@ -230,8 +226,14 @@ pub(super) fn low_16_bits(word: u32) -> u16 {
     word as u16
 }
 
-/// A pseudo-random payload, so that a shift of its bytes is detected.
+/// A pseudo-random payload, so that a shift of its bytes is detected. Its one's-complement sum is
+/// zero, and it ends in room for the stamp.
 fn random_payload(length: usize) -> Vec<u8> {
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
-    (0..length).map(|_| random.below(256).to_le_bytes()[0]).collect()
+    let mut payload = vec![0; length];
+    if let Some((checksum, rest)) = payload[..length - STAMP_LEN].split_first_chunk_mut() {
+        rest.fill_with(|| random.below(256).to_le_bytes()[0]);
+        *checksum = Sum::of(rest).checksum().to_bytes();
+    }
+    payload
 }

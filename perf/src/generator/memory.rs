@@ -96,16 +96,15 @@ impl Port for TesterPort {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let mut tx_drops = Refused::default();
+        // The ring is the worker's receive queue, so what does not fit was sent and is lost.
         for packet in packets.drain(..) {
             if let Err(rtrb::PushError::Full(packet)) = self.far_end.tx.push(packet) {
-                tx_drops.full(&packet);
                 pool.give(packet.into_frame());
             }
         }
         // If the wake-up fails, the worker wakes at its next timeout.
         let _ = self.waker.ring();
-        tx_drops
+        Refused::default()
     }
 
     fn capabilities(&self) -> Capabilities {

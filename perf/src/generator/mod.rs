@@ -4,24 +4,44 @@
 //! [`Tester`] sends them on one port on schedule, and verifies what arrives on the others. Ports
 //! are AF_XDP devices ([`devices`]) or the in-memory ports of a heddle pipeline ([`memory`]).
 //!
-//! One thread sends and receives, because on two cores a second one would share the core of the
-//! system under test. Frames that are verified are sent singly: GSO would offer a higher rate, but
-//! in bursts.
+//! Each core both sends and receives, because on two cores a second thread would share the core of
+//! the system under test.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `flows`, `frame`, `stamp`, `stream`, `replay`, `pace` | what is sent, and when |
+//! | `sink`, `window`, `integrity`, `fingerprint` | what an arriving frame is |
+//! | `sender`, `worker`, `tester` | one direction on one core, one core, all cores |
+//! | `card`, `devices`, `memory` | ports |
+//! | `discovery`, `neighbors`, `setup`, `reflector` | the device under test and the far end |
+//! | `bench`, `outcome`, `summary`, `live` | trials and their results |
 
 mod bench;
+mod card;
 pub mod devices;
+mod discovery;
+mod fingerprint;
 pub mod flows;
 pub mod frame;
+mod integrity;
+mod live;
 pub mod memory;
+mod neighbors;
+mod outcome;
 pub mod pace;
 pub mod pktgen;
+pub mod reflector;
 pub mod replay;
+mod sender;
+mod setup;
 pub mod sink;
 pub mod stamp;
 pub mod stream;
 mod summary;
 pub mod tester;
 mod trials;
+mod window;
+mod worker;
 
 #[doc(hidden)]
 pub use crate::released::generator::*;
@@ -29,9 +49,13 @@ pub use bench::{Bench, BenchError};
 pub use devices::{DeviceRef, SendBackend};
 pub use flows::{AddressRange, Flows, Order};
 pub use frame::{Transport, Tunnel};
+pub use live::LiveRates;
+pub use neighbors::resolve;
+pub use outcome::Outcome;
 pub use pace::Rate;
+pub use setup::{Setup, SetupError};
 pub use sink::Arrivals;
 pub use stream::{Stream, StreamSpec};
 pub use summary::PERCENTILES;
-pub use tester::{Amount, Plan, Run, Source, Tester};
+pub use tester::{Amount, Plan, Run, Source, Tester, Timeouts};
 pub use trials::Trials;

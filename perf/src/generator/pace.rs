@@ -6,6 +6,9 @@ use dataplane::cpu;
 
 use super::stamp::Instant;
 
+/// The length to which Ethernet pads a frame, in bytes without FCS.
+pub(super) const MIN_FRAME_LEN: usize = 60;
+
 /// The send rate of a stream.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Rate {
@@ -28,6 +31,13 @@ impl Rate {
     }
 }
 
+/// The frames per second that fill an Ethernet link, for frames of `frame_len` bytes without FCS.
+pub fn line_rate(bits_per_second: u64, frame_len: f64) -> f64 {
+    /// The FCS, the preamble with its delimiter, and the inter-frame gap, in bytes (IEEE 802.3).
+    const OVERHEAD: f64 = 4.0 + 8.0 + 12.0;
+    bits_per_second as f64 / 8.0 / (frame_len.max(MIN_FRAME_LEN as f64) + OVERHEAD)
+}
+
 /// The send schedule: bursts of equal size at equal intervals.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pacer {
@@ -45,21 +55,26 @@ impl Pacer {
         Self { start: Instant::now(), interval_cycles, burst: burst.max(1), scheduled_frames: 0 }
     }
 
-    /// If the next `count` frames are due at `now`, advances the schedule past them and returns
-    /// their scheduled send time.
+    /// Whether the next frame is due at `now`.
     #[inline(always)]
-    pub(super) fn next_due(&mut self, now: Instant, count: u64) -> Option<Instant> {
-        let Some(interval) = self.interval_cycles else {
-            self.scheduled_frames += count;
-            return Some(now);
-        };
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        let Some(interval) = self.interval_cycles else { return true };
         let first_of_burst = self.scheduled_frames - self.scheduled_frames % self.burst;
         // Round to the nearest cycle, because the product can be slightly below the exact integer.
-        let due = Instant(self.start.0 + truncate(first_of_burst as f64 * interval + 0.5));
-        (due <= now).then(|| {
-            self.scheduled_frames += count;
-            due
-        })
+        truncate(first_of_burst as f64 * interval + 0.5) <= now.0.saturating_sub(self.start.0)
+    }
+
+    #[inline(always)]
+    pub(super) fn advance(&mut self, frames: u64) {
+        self.scheduled_frames += frames;
+    }
+
+    /// The number of frames by which the sender is behind at `now`.
+    #[inline(always)]
+    pub(super) fn backlog(&self, now: Instant) -> u64 {
+        let Some(interval) = self.interval_cycles else { return 0 };
+        let elapsed = now.0.saturating_sub(self.start.0);
+        truncate(elapsed as f64 / interval).saturating_sub(self.scheduled_frames)
     }
 }
 
@@ -84,7 +99,7 @@ mod tests {
 
     fn count_due(pacer: &mut Pacer, cycles: u64) -> u64 {
         let now = Instant(pacer.start.0 + cycles);
-        std::iter::from_fn(|| pacer.next_due(now, 1)).count() as u64
+        std::iter::from_fn(|| pacer.is_due(now).then(|| pacer.advance(1))).count() as u64
     }
 
     #[test]
@@ -98,6 +113,12 @@ mod tests {
             let sent = [0, 699, 700].map(|cycles| count_due(&mut burst_pacer, cycles));
             assert_eq!(sent, [7, 0, 7], "at {frequency} Hz");
         }
+    }
+
+    #[test]
+    fn line_rates_are_those_of_rfc_2544_appendix_b() {
+        let rates = [60.0, 1514.0, 42.0].map(|length| truncate(line_rate(10_000_000, length)));
+        assert_eq!(rates, [14_880, 812, 14_880]);
     }
 
     #[test]

@@ -1,14 +1,20 @@
-//! Replays a packet capture as the generator's source, with its original timing.
+//! Replays a packet capture as the generator's source.
 
 use std::io::{self, Read};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::cpu;
+use dataplane::ids::MacAddr;
 use dataplane::port::pcap::{CaptureError, Reader};
+use dataplane::wire::ethernet;
 use pcap_file::pcap::{PcapPacket, PcapWriter};
 use thiserror::Error;
+use zerocopy::FromBytes;
 
+use super::fingerprint::Fingerprints;
+use super::pace::MIN_FRAME_LEN;
 use super::stamp::Instant;
 #[doc(hidden)]
 pub use crate::released::generator::replay::*;
@@ -30,14 +36,20 @@ pub enum BadCapture {
     Empty,
 }
 
-/// A packet capture loaded into memory, whose frames are sent with their original timing.
+/// A packet capture loaded into memory, whose frames are sent with their original timing unless
+/// the plan has a rate.
 #[derive(Debug)]
 pub struct Replay {
     bytes: Vec<u8>,
     /// Each frame's send time, in cycles after the first frame, and its range in `bytes`.
     frames: Vec<(u64, Range<usize>)>,
-    next: usize,
+    loops: u64,
+    /// The index of the next frame, and the number of completed loops.
+    next: (usize, u64),
+    /// When the current loop started.
     start: Option<Instant>,
+    /// The cycles from the start of one loop to the start of the next.
+    period: u64,
 }
 
 impl Replay {
@@ -51,7 +63,8 @@ impl Replay {
             if length > usize::from(u16::MAX) {
                 return Err(BadCapture::Frame { number: frames.len() + 1, length });
             }
-            if bytes.len() + length > MAX_CAPTURE_BYTES {
+            // Empty records are charged too, so that their number is bounded.
+            if bytes.len().max(frames.len() * ethernet::HEADER_LEN) + length > MAX_CAPTURE_BYTES {
                 return Err(BadCapture::TooLarge);
             }
             // A frame with an earlier timestamp than its predecessor is due at once.
@@ -64,7 +77,32 @@ impl Replay {
         if frames.is_empty() {
             return Err(BadCapture::Empty);
         }
-        Ok(Self { bytes, frames, next: 0, start: None })
+        // The mean gap between two frames separates the loops.
+        let duration = frames.iter().map(|(due, _)| *due).max().unwrap_or(0);
+        let period = duration.saturating_add(duration / (frames.len() as u64 - 1).max(1));
+        Ok(Self { bytes, frames, loops: 1, next: (0, 0), start: None, period })
+    }
+
+    /// Sets how often the capture is sent. The default is once.
+    pub fn set_loops(&mut self, loops: u64) {
+        self.loops = loops;
+    }
+
+    /// Lets `rewrite` change the source and the destination MAC address of each frame. A capture
+    /// without Ethernet headers has zero in place of the addresses that it lacks.
+    pub fn rewrite_macs(&mut self, mut rewrite: impl FnMut([MacAddr; 2]) -> [MacAddr; 2]) {
+        for (_, range) in &self.frames {
+            if let Ok((header, _)) =
+                ethernet::Header::mut_from_prefix(&mut self.bytes[range.clone()])
+            {
+                [header.source, header.destination] = rewrite([header.source, header.destination]);
+            }
+        }
+    }
+
+    /// The number of frames in all loops.
+    pub fn frame_count(&self) -> u64 {
+        self.loops.saturating_mul(self.frames.len() as u64)
     }
 
     /// The mean frame length in bytes.
@@ -72,25 +110,55 @@ impl Replay {
         self.bytes.len() as f64 / self.frames.len() as f64
     }
 
+    /// The mean length in bytes on an Ethernet link, which pads short frames. The FCS is excluded.
+    pub fn mean_padded_len(&self) -> f64 {
+        let total: usize = self.frames().map(|frame| frame.len().max(MIN_FRAME_LEN)).sum();
+        total as f64 / self.frames.len() as f64
+    }
+
+    pub(super) fn fingerprints(&self) -> Arc<Fingerprints> {
+        Arc::new(Fingerprints::of(self.frames()))
+    }
+
+    /// Whether any frame is addressed to `mac`.
+    pub(super) fn has_destination(&self, mac: MacAddr) -> bool {
+        self.frames().any(|frame| frame.starts_with(&mac.0))
+    }
+
+    /// The next frame, whatever its time.
+    #[inline(always)]
+    pub(super) fn frame(&self) -> Option<&[u8]> {
+        let range = self.frames[self.next.0].1.clone();
+        (!self.is_finished()).then(|| &self.bytes[range])
+    }
+
     /// The next frame, if it is due. The first call starts the replay's clock.
     #[inline(always)]
     pub(super) fn due_frame(&mut self, now: Instant) -> Option<&[u8]> {
         let start = *self.start.get_or_insert(now);
-        let (due, range) = self.frames.get(self.next)?;
-        if now.0 - start.0 < *due { None } else { self.bytes.get(range.clone()) }
+        let due = start.0.saturating_add(self.frames[self.next.0].0);
+        self.frame().filter(|_| due <= now.0)
     }
 
     #[inline(always)]
     pub(super) fn advance(&mut self) {
-        self.next += 1;
+        self.next.0 += 1;
+        if self.next.0 == self.frames.len() {
+            self.next = (0, self.next.1 + 1);
+            self.start = self.start.map(|start| Instant(start.0.saturating_add(self.period)));
+        }
     }
 
     pub(super) fn rewind(&mut self) {
-        (self.next, self.start) = (0, None);
+        (self.next, self.start) = ((0, 0), None);
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.next == self.frames.len()
+        self.next.1 >= self.loops
+    }
+
+    fn frames(&self) -> impl Iterator<Item = &[u8]> {
+        self.frames.iter().map(|(_, range)| &self.bytes[range.clone()])
     }
 }
 
@@ -136,6 +204,18 @@ mod tests {
             replay.rewind();
             assert!(!replay.is_finished() && replay.due_frame(start).is_some());
         }
+    }
+
+    #[test]
+    fn loops_are_one_mean_gap_apart() {
+        let mut replay = Replay::read(&*pcap_with_times(&[0, 100]), 1.0).unwrap();
+        replay.set_loops(2);
+        let mut is_sent_at = |us: u64| {
+            let is_due = replay.due_frame(Instant(us * cpu::tsc_frequency() / 1_000_000)).is_some();
+            is_due.then(|| replay.advance()).is_some()
+        };
+        let sent = [0, 101, 199, 201, 299, 301, 999].map(&mut is_sent_at);
+        assert_eq!(sent, [true, true, false, true, false, true, false]);
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! The generator's sink: counts received frames, detects reordering, duplicates and corruption, and
 //! records latency.
 
+use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::offload::Checksum;
-use dataplane::wire::checksum;
-use dataplane::wire::layers::Layers;
+use dataplane::wire::gso::{Finish, Segmentation};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::stamp::{Instant, Stamp};
+use super::fingerprint::{Match, Outstanding};
+use super::integrity::Headers;
+use super::stamp::{Control, Instant, Signature, Stamp};
+use super::window::{Arrival, Window};
 
 /// Upper bound of the latency histogram, in cycles: about 15 seconds.
 const MAX_LATENCY_CYCLES: u64 = 1 << 35;
@@ -22,173 +25,401 @@ pub struct Arrivals {
     pub bytes: u64,
     /// Frames that a later frame of their flow had overtaken (RFC 4737, 3.3).
     pub reordered: u64,
-    /// Duplicate frames, and frames that arrived too late for duplicates to be detected.
+    /// Further copies of frames.
     pub duplicates: u64,
-    /// Frames with a wrong checksum; they count as not received.
+    /// Damaged frames; they count as not received.
     pub corrupt: u64,
     /// Frames that do not belong to the stream.
     pub foreign: u64,
 }
 
+/// All that a sink has recorded in one trial.
+#[derive(Clone, Debug)]
+pub(super) struct Tally {
+    pub(super) arrivals: Arrivals,
+    /// Intact frames that arrived after the drain timeout. They are not in `arrivals`.
+    pub(super) late: u64,
+    /// The received or late frames that may be duplicates.
+    pub(super) beyond_window: u64,
+    pub(super) latencies: Histogram<u64>,
+    /// The lowest latency among the frames of the trial's final part, in cycles.
+    pub(super) final_min_latency: Option<u64>,
+}
+
+/// The control frames that have arrived since they were last taken.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ControlFrames {
+    pub(super) count: u64,
+    /// The stamp and the destination MAC address of the last one.
+    pub(super) last: Option<(Stamp, MacAddr)>,
+}
+
+/// When a frame arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ArrivalTime {
+    pub(super) now: Instant,
+    /// Whether the drain timeout had passed.
+    pub(super) is_late: bool,
+}
+
 /// Verifies received frames, in constant memory.
 #[derive(Debug)]
 pub struct Sink {
-    /// The run identifier that frames must have in their trailer. `None` if frames have no trailer
-    /// and are only counted.
-    run_id: Option<u16>,
-    windows: Vec<ReplayWindow>,
-    arrivals: Arrivals,
-    latencies: Histogram<u64>,
+    expected: Expected,
+    tally: Tally,
+    control: ControlFrames,
+    /// The send time from which frames count for [`Tally::final_min_latency`].
+    final_part: Instant,
+    /// The buffer for one segment of a packet that GRO has merged.
+    segment: Vec<u8>,
 }
 
-/// The sequence numbers received on one flow: a sliding window as in RFC 4303, 3.4.3.
-#[derive(Clone, Copy, Default, Debug)]
-struct ReplayWindow {
-    /// One more than the highest sequence number received.
-    next_sequence: u32,
-    /// Which of the last 64 sequence numbers have been received. Bit 0 stands for
-    /// `next_sequence - 1`.
-    bitmap: u64,
+#[derive(Debug)]
+enum Expected {
+    Stamps(Sequences),
+    Capture(Outstanding),
+    Anything,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Arrival {
-    InOrder,
-    Late,
+/// The sequence numbers that have arrived of a stream.
+#[derive(Debug)]
+struct Sequences {
+    signature: Signature,
+    /// One window for each sending core. Flow `f` is sent by core `f % windows.len()`.
+    windows: Vec<Window>,
+    /// The highest position that has arrived of each flow.
+    highest: Vec<u64>,
+}
+
+/// What a received frame is.
+enum Verdict {
+    Intact { stamp: Option<Stamp>, is_reordered: bool, is_beyond_window: bool },
+    Corrupted,
     Duplicate,
+    Foreign,
+    Control(Stamp),
 }
 
 impl Sink {
     /// Creates a sink that verifies the trailers of the frames of a run with `flows` flows.
     pub fn new(run: u16, flows: u32) -> Self {
-        Self::with_run_id(Some(run), flows)
+        Self::of_stream(Signature { run, headers_len: 0 }, flows)
     }
 
     /// Creates a sink that only counts frames, for traffic that lacks the generator's trailer.
     pub fn of_strangers() -> Self {
-        Self::with_run_id(None, 0)
+        Self::expecting(Expected::Anything)
     }
 
-    fn with_run_id(run_id: Option<u16>, flows: u32) -> Self {
-        // Three significant digits give a precision of 0.1 %.
-        let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
+    pub(super) fn of_stream(signature: Signature, flows: u32) -> Self {
+        let windows = vec![Window::new(None)];
+        let highest = vec![0; flows as usize];
+        Self::expecting(Expected::Stamps(Sequences { signature, windows, highest }))
+    }
+
+    pub(super) fn of_capture(outstanding: Outstanding) -> Self {
+        Self::expecting(Expected::Capture(outstanding))
+    }
+
+    fn expecting(expected: Expected) -> Self {
         Self {
-            run_id,
-            windows: vec![ReplayWindow::default(); flows as usize],
-            arrivals: Arrivals::default(),
-            latencies: latencies.unwrap_or_else(|_| unreachable!("the bounds are possible ones")),
+            expected,
+            tally: Tally::new(),
+            control: ControlFrames::default(),
+            final_part: Instant(u64::MAX),
+            segment: vec![0; 1 << 17],
         }
     }
 
     /// Verifies and counts a frame that arrived at `now`.
     #[inline]
     pub fn take(&mut self, packet: &Packet, now: Instant) {
-        let frame = packet.data();
-        let Some(run) = self.run_id else { return self.arrivals.count_frame(frame) };
-        let stamp = Stamp::read(frame).filter(|stamp| stamp.run.get() == run);
-        let flow = stamp.and_then(|stamp| self.windows.get_mut(stamp.flow.get() as usize));
-        let (Some(stamp), Some(flow)) = (stamp, flow) else {
-            self.arrivals.foreign += 1;
-            return;
-        };
-        if !(stamp.is_intact(frame) && has_valid_checksum(packet)) {
-            self.arrivals.corrupt += 1;
-            return;
-        }
-        match flow.record(stamp.sequence.get()) {
-            Arrival::Duplicate => return self.arrivals.duplicates += 1,
-            Arrival::Late => self.arrivals.reordered += 1,
-            Arrival::InOrder => {}
-        }
-        self.arrivals.count_frame(frame);
-        self.latencies.saturating_record(now.since(stamp.time));
+        self.take_at(packet, ArrivalTime { now, is_late: false });
     }
 
     /// The receive counters since the last reset.
     pub fn arrivals(&self) -> Arrivals {
-        self.arrivals
+        self.tally.arrivals
     }
 
-    /// Latency in cycles, from each frame's scheduled send time to its reception. Using the
-    /// scheduled time avoids coordinated omission when the generator falls behind.
+    /// Latency in cycles, from the time in each frame's trailer to its reception.
     pub fn latencies(&self) -> &Histogram<u64> {
-        &self.latencies
+        &self.tally.latencies
     }
 
-    /// Clears the counters and the latency histogram, but keeps each flow's sequence number state.
+    /// Clears the counters and the latency histogram, but keeps the sequence number state.
     pub fn reset(&mut self) {
-        self.arrivals = Arrivals::default();
-        self.latencies.reset();
+        self.tally = Tally::new();
+    }
+
+    /// Forgets all earlier frames. `first_sequences` has the next sequence number of each sending
+    /// core.
+    pub(super) fn start_trial(&mut self, first_sequences: impl Iterator<Item = u32>) {
+        self.reset();
+        self.final_part = Instant(u64::MAX);
+        match &mut self.expected {
+            Expected::Stamps(sequences) => {
+                sequences.windows = first_sequences.map(|first| Window::new(Some(first))).collect();
+                sequences.highest.fill(0);
+            }
+            Expected::Capture(outstanding) => outstanding.reset(),
+            Expected::Anything => {}
+        }
+    }
+
+    pub(super) fn set_final_part(&mut self, start: Instant) {
+        self.final_part = start;
+    }
+
+    /// Notes that the next `count` frames of a capture have been sent.
+    pub(super) fn add_replayed(&mut self, count: u64) {
+        if let Expected::Capture(outstanding) = &mut self.expected {
+            outstanding.add_sent(count);
+        }
+    }
+
+    /// Whether reordering and latency are measured.
+    pub(super) fn has_stamps(&self) -> bool {
+        matches!(self.expected, Expected::Stamps(_))
+    }
+
+    pub(super) fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    pub(super) fn take_control_frames(&mut self) -> ControlFrames {
+        std::mem::take(&mut self.control)
+    }
+
+    #[inline]
+    pub(super) fn take_at(&mut self, packet: &Packet, time: ArrivalTime) {
+        if packet.offload.is_super() {
+            return self.take_segments(packet, time);
+        }
+        self.take_frame(packet.data(), packet.offload.checksum, time);
+    }
+
+    /// Counts the frames of a GSO packet, as a packet socket delivers it.
+    #[cold]
+    fn take_segments(&mut self, packet: &Packet, time: ArrivalTime) {
+        let Ok(plan) = Segmentation::plan(packet.data(), packet.offload) else {
+            self.tally.arrivals.foreign += 1;
+            return;
+        };
+        let mut buffer = std::mem::take(&mut self.segment);
+        for index in 0..plan.count() {
+            if let Ok((length, _)) = plan.write(index, packet.data(), &mut buffer, Finish::Complete)
+            {
+                self.take_frame(&buffer[..length], Checksum::Verified, time);
+            }
+        }
+        self.segment = buffer;
+    }
+
+    #[inline(always)]
+    fn take_frame(&mut self, frame: &[u8], checksum: Checksum, time: ArrivalTime) {
+        let verdict = match &mut self.expected {
+            Expected::Stamps(sequences) => sequences.record(frame, checksum),
+            Expected::Capture(outstanding) => outstanding.record(frame).into(),
+            Expected::Anything => Match::Intact.into(),
+        };
+        match verdict {
+            Verdict::Intact { stamp, is_reordered, is_beyond_window } => {
+                self.tally.arrivals.reordered += u64::from(is_reordered);
+                self.tally.beyond_window += u64::from(is_beyond_window);
+                self.count_intact(frame, stamp, time);
+            }
+            Verdict::Corrupted => self.tally.arrivals.corrupt += 1,
+            Verdict::Duplicate => self.tally.arrivals.duplicates += 1,
+            Verdict::Foreign => self.tally.arrivals.foreign += 1,
+            Verdict::Control(stamp) => {
+                self.control.count += 1;
+                self.control.last = frame.first_chunk().map(|mac| (stamp, MacAddr(*mac)));
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn count_intact(&mut self, frame: &[u8], stamp: Option<Stamp>, time: ArrivalTime) {
+        let tally = &mut self.tally;
+        let latency = stamp.map(|stamp| time.now.since(stamp.time));
+        if let Some(latency) = latency
+            && time.now.0.saturating_sub(latency) >= self.final_part.0
+        {
+            tally.final_min_latency = Some(latency.min(tally.final_min_latency.unwrap_or(latency)));
+        }
+        if time.is_late {
+            tally.late += 1;
+            return;
+        }
+        tally.arrivals.received += 1;
+        tally.arrivals.bytes += frame.len() as u64;
+        if let Some(latency) = latency {
+            tally.latencies.saturating_record(latency);
+        }
     }
 }
 
-impl Arrivals {
-    #[inline(always)]
-    fn count_frame(&mut self, frame: &[u8]) {
-        self.received += 1;
-        self.bytes += frame.len() as u64;
+impl Tally {
+    pub(super) fn new() -> Self {
+        // Three significant digits give a precision of 0.1 %.
+        let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
+        Self {
+            arrivals: Arrivals::default(),
+            late: 0,
+            beyond_window: 0,
+            latencies: latencies.unwrap_or_else(|_| unreachable!("the bounds are possible ones")),
+            final_min_latency: None,
+        }
+    }
+
+    /// The sent frames that have arrived in any state.
+    pub(super) fn accounted(&self) -> u64 {
+        self.arrivals.received + self.arrivals.corrupt + self.late
     }
 }
 
-/// Whether the outermost transport checksum is valid. Non-IP frames, fragments and partial
-/// checksums count as valid.
-#[inline(always)]
-fn has_valid_checksum(packet: &Packet) -> bool {
-    let frame = packet.data();
-    packet.offload.checksum != Checksum::Unverified
-        || Layers::of(frame)
-            .is_none_or(|layers| layers.fragment || checksum::verify(frame, &layers))
+impl Sequences {
+    #[inline(always)]
+    fn record(&mut self, frame: &[u8], checksum: Checksum) -> Verdict {
+        let stamp = Stamp::read(frame).filter(|stamp| self.signature.matches(frame, stamp));
+        let Some(stamp) = stamp else { return Verdict::Foreign };
+        let has_valid_headers = match Headers::of(frame, checksum, stamp.payload.get().into()) {
+            Headers::Valid => true,
+            Headers::Damaged => false,
+            Headers::Unknown => !self.signature.has_original_headers(frame, &stamp),
+            Headers::IcmpError => return Verdict::Foreign,
+        };
+        // The sequence number of a damaged stamp cannot be used.
+        if !stamp.verifies() {
+            return Verdict::Corrupted;
+        }
+        if Control::of(&stamp).is_some() {
+            return Verdict::Control(stamp);
+        }
+        self.record_sequence(stamp, has_valid_headers && stamp.is_intact(frame))
+    }
+
+    #[inline(always)]
+    fn record_sequence(&mut self, stamp: Stamp, is_intact: bool) -> Verdict {
+        let flow = stamp.flow.get() as usize;
+        let Some(highest) = self.highest.get_mut(flow) else { return Verdict::Foreign };
+        let core = flow % self.windows.len();
+        let (is_reordered, is_beyond_window) = match self.windows[core].record(stamp.sequence.get())
+        {
+            Arrival::Stale => return Verdict::Foreign,
+            Arrival::Duplicate => return Verdict::Duplicate,
+            _ if !is_intact => return Verdict::Corrupted,
+            Arrival::BeyondWindow => (false, true),
+            Arrival::New(position) => {
+                *highest = position.max(*highest);
+                (position < *highest, false)
+            }
+        };
+        Verdict::Intact { stamp: Some(stamp), is_reordered, is_beyond_window }
+    }
 }
 
-impl ReplayWindow {
+impl From<Match> for Verdict {
     #[inline(always)]
-    fn record(&mut self, sequence: u32) -> Arrival {
-        let gap = sequence.wrapping_sub(self.next_sequence);
-        if gap < 1 << 31 {
-            self.bitmap = self.bitmap.checked_shl(gap.saturating_add(1)).unwrap_or(0) | 1;
-            self.next_sequence = sequence.wrapping_add(1);
-            return Arrival::InOrder;
+    fn from(result: Match) -> Self {
+        match result {
+            Match::Intact => {
+                Self::Intact { stamp: None, is_reordered: false, is_beyond_window: false }
+            }
+            Match::Corrupted => Self::Corrupted,
+            Match::Duplicate => Self::Duplicate,
+            Match::Foreign => Self::Foreign,
         }
-        let age = self.next_sequence.wrapping_sub(sequence).wrapping_sub(1);
-        let bit = 1_u64.checked_shl(age).unwrap_or(0);
-        // A frame older than the window cannot be distinguished from a duplicate.
-        if bit == 0 || self.bitmap & bit != 0 {
-            return Arrival::Duplicate;
-        }
-        self.bitmap |= bit;
-        Arrival::Late
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use dataplane::wire::checksum::Sum;
+    use dataplane::wire::{ethernet, icmp, ipv4, protocol};
 
     use super::*;
+    use crate::generator::{Stream, StreamSpec, Transport};
+    use crate::headers::{ethernet_frame, ipv4_packet};
 
-    #[test]
-    fn sequence_numbers_are_classified_as_in_order_late_or_duplicate() {
-        use Arrival::{Duplicate, InOrder, Late};
-        let mut window = ReplayWindow::default();
-        let arrivals =
-            [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| window.record(sequence));
-        let expected = [
-            InOrder, InOrder, InOrder, Late, Duplicate, Duplicate, Late, InOrder, Duplicate, Late,
-            Duplicate, Duplicate,
-        ];
-        assert_eq!(arrivals, expected);
-        let mut wrapping_flow = ReplayWindow { next_sequence: u32::MAX, bitmap: 0 };
-        let arrivals = [u32::MAX, 0, u32::MAX].map(|sequence| wrapping_flow.record(sequence));
-        assert_eq!(arrivals, [InOrder, InOrder, Duplicate]);
+    const ON_TIME: ArrivalTime = ArrivalTime { now: Instant(0), is_late: false };
+
+    fn stream_and_sink(spec: StreamSpec, run: u16) -> (Stream, Sink) {
+        let stream = Stream::new(spec, run).unwrap();
+        let mut sink = Sink::of_stream(stream.signature(), stream.flows());
+        sink.start_trial([0].into_iter());
+        (stream, sink)
     }
 
-    proptest! {
-        #[test]
-        fn each_sequence_number_is_counted_once(sequences in proptest::collection::vec(0u32..60, 0..257)) {
-            let mut window = ReplayWindow::default();
-            let accepted_count = sequences.iter().filter(|sequence| window.record(**sequence) != Arrival::Duplicate).count();
-            let distinct_numbers: std::collections::HashSet<_> = sequences.iter().collect();
-            prop_assert_eq!(accepted_count, distinct_numbers.len());
+    fn next_frame(stream: &mut Stream) -> Vec<u8> {
+        let mut frame = vec![0; stream.longest()];
+        stream.write(&mut frame, Instant(0));
+        frame
+    }
+
+    fn take(sink: &mut Sink, frame: &[u8]) {
+        sink.take_frame(frame, Checksum::Unverified, ON_TIME);
+    }
+
+    #[test]
+    fn reordering_is_counted_within_each_flow() {
+        let (mut stream, mut sink) = stream_and_sink(StreamSpec::example(1, false), 7);
+        let frames: Vec<_> = (0..20_100).map(|_| next_frame(&mut stream)).collect();
+        // Frames 1 and 2 are in different flows. Frame 0 is overtaken by its own flow.
+        let order = [2, 1].into_iter().chain(3..frames.len()).chain([0, 0, 20_099]);
+        order.for_each(|index| take(&mut sink, &frames[index]));
+        let Arrivals { received, reordered, duplicates, .. } = sink.arrivals();
+        assert_eq!((received, reordered, duplicates), (20_100, 1, 2));
+    }
+
+    #[test]
+    fn any_damaged_byte_that_a_router_must_keep_makes_a_frame_corrupted() {
+        for transport in [Transport::Udp, Transport::Tcp, Transport::Echo] {
+            for is_v6 in [false, true] {
+                let sizes = vec![(101, 1.0)];
+                let spec = StreamSpec { transport, sizes, ..StreamSpec::example(1, is_v6) };
+                let (mut stream, mut sink) = stream_and_sink(spec, 7);
+                // IPv6 has no checksum over its traffic class, flow label and hop limit.
+                let is_covered = |offset: &usize| !is_v6 || ![14, 15, 16, 17, 21].contains(offset);
+                for (count, offset) in (1..).zip((12..101).filter(is_covered)) {
+                    let mut frame = next_frame(&mut stream);
+                    frame[offset] ^= 0x24;
+                    take(&mut sink, &frame);
+                    let expected = Arrivals { corrupt: count, ..Arrivals::default() };
+                    assert_eq!(sink.arrivals(), expected, "{transport:?}, {is_v6}, {offset}");
+                }
+            }
         }
+    }
+
+    #[test]
+    fn other_runs_earlier_trials_and_icmp_errors_are_foreign() {
+        let (mut stream, mut sink) = stream_and_sink(StreamSpec::example(1, false), 7);
+        let (mut other_stream, _) = stream_and_sink(StreamSpec::example(1, false), 8);
+        let earlier = next_frame(&mut stream);
+        sink.start_trial([1].into_iter());
+        let quote = &next_frame(&mut stream)[ethernet::HEADER_LEN..];
+        let mut error = [&[icmp::TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0], quote].concat();
+        let checksum = Sum::of(&error).checksum().to_bytes();
+        error[2..4].copy_from_slice(&checksum);
+        let mut packet = ipv4_packet(protocol::ICMP, &error);
+        ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
+        let error = ethernet_frame([MacAddr([2; 6]); 2], &[], ethernet::IPV4, &packet);
+        for frame in [earlier, next_frame(&mut other_stream), error, vec![0; 60], Vec::new()] {
+            take(&mut sink, &frame);
+        }
+        assert_eq!(sink.arrivals(), Arrivals { foreign: 5, ..Arrivals::default() });
+    }
+
+    #[test]
+    fn frame_after_the_drain_timeout_is_late_and_not_received() {
+        let (mut stream, mut sink) = stream_and_sink(StreamSpec::example(1, false), 7);
+        let frame = next_frame(&mut stream);
+        for _ in 0..2 {
+            sink.take_frame(&frame, Checksum::Unverified, ArrivalTime { is_late: true, ..ON_TIME });
+        }
+        assert_eq!(sink.arrivals(), Arrivals { duplicates: 1, ..Arrivals::default() });
+        assert_eq!(sink.tally().late, 1);
     }
 }

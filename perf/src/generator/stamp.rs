@@ -1,12 +1,15 @@
 //! The 18-byte trailer of a generated frame: run, flow, sequence number and send time.
 //!
 //! It is at the end so that adding, removing or rewriting headers does not move it. It exactly
-//! fills the payload of a minimum-size UDP/IPv4 Ethernet frame, so no frame is padded.
+//! fills the payload of a minimum-size UDP/IPv4 Ethernet frame, so no frame is padded. The
+//! checksum of the payload before it is zero, so the trailer can be verified by itself.
 
 use dataplane::cpu;
 use dataplane::wire::checksum::Sum;
 use zerocopy::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::headers::{ethertype_and_offset, length_field};
 
 /// The length of the generator's trailer in bytes.
 pub const STAMP_LEN: usize = size_of::<Stamp>();
@@ -26,10 +29,36 @@ pub struct Stamp {
     pub payload: U16,
     /// The flow, counted from zero.
     pub flow: U32,
-    /// The sequence number within the flow, from zero.
+    /// The sequence number among the frames that one core sends, from zero.
     pub sequence: U32,
-    /// The scheduled send time, as encoded by [`Instant::to_stamp`].
+    /// The send time, as encoded by [`Instant::to_stamp`].
     pub time: U32,
+}
+
+/// What tells the frames of a stream from all other traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Signature {
+    pub(super) run: u16,
+    /// The bytes from the outermost IP header to the payload.
+    pub(super) headers_len: u16,
+}
+
+/// The purpose of a frame that is not counted, in place of a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u32)]
+pub(super) enum Control {
+    /// Makes a router resolve a destination before the first trial.
+    Probe = 0xffff_6801,
+    /// Starts a reflector's session. `sequence` is the number of sending cores. The value is also
+    /// in `dataplane/xdp/generator.c`.
+    Open,
+    /// The answer to `Open`.
+    Opened,
+    /// Asks a reflector for its session's counters.
+    Query,
+    /// The answer to `Query`. `sequence` counts the frames that arrived, modulo 2^32, and `time`
+    /// those of them that the reflector dropped.
+    Report,
 }
 
 /// A reading of the time-stamp counter, which all cores share.
@@ -91,6 +120,59 @@ impl Stamp {
     pub fn is_intact(&self, frame: &[u8]) -> bool {
         let payload_at = frame.len().checked_sub(self.payload.get().into());
         payload_at.is_some_and(|start| Sum::of(&frame[start..]).is_right())
+    }
+
+    /// Whether the trailer itself is undamaged.
+    #[inline(always)]
+    pub(super) fn verifies(&self) -> bool {
+        Sum::of(self.as_bytes()).is_right()
+    }
+}
+
+impl Signature {
+    /// Whether a frame that ends in `stamp` belongs to the stream. Two of three tests must pass:
+    /// the run, the payload's length, and the checksum with the expected run and length. So a frame
+    /// with one damaged field or changed headers matches, and one random frame in 2^30.
+    /// `dataplane/xdp/generator.c` does the same.
+    #[inline(always)]
+    pub(super) fn matches(self, frame: &[u8], stamp: &Stamp) -> bool {
+        let expected = Stamp { run: self.run.into(), payload: self.payload_len(frame), ..*stamp };
+        if stamp.run != expected.run {
+            return stamp.payload == expected.payload && expected.verifies();
+        }
+        stamp.payload == expected.payload || stamp.verifies() || expected.verifies()
+    }
+
+    /// Whether the headers behind the VLAN tags are as long as they were sent.
+    pub(super) fn has_original_headers(self, frame: &[u8], stamp: &Stamp) -> bool {
+        stamp.payload == self.payload_len(frame)
+    }
+
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "as in the XDP program")]
+    fn payload_len(self, frame: &[u8]) -> U16 {
+        let packet_len = frame.len().wrapping_sub(ethertype_and_offset(frame).1);
+        U16::new((packet_len as u16).wrapping_sub(self.headers_len))
+    }
+}
+
+impl Control {
+    #[inline(always)]
+    pub(super) fn of(stamp: &Stamp) -> Option<Self> {
+        let all = [Self::Probe, Self::Open, Self::Opened, Self::Query, Self::Report];
+        all.get(stamp.flow.get().checked_sub(Self::Probe as u32)? as usize).copied()
+    }
+
+    /// The stamp of a frame whose payload is only the stamp.
+    pub(super) fn stamp(self, run: u16, [sequence, time]: [u32; 2]) -> Stamp {
+        Stamp {
+            run: run.into(),
+            check: U16::ZERO,
+            payload: length_field(STAMP_LEN),
+            flow: (self as u32).into(),
+            sequence: sequence.into(),
+            time: time.into(),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
+use dataplane::memory::{Packet, Pool};
 use dataplane::offload::Offload;
 use dataplane::wire::checksum::Sum;
 use dataplane::wire::vlan::Tag;
@@ -11,8 +12,9 @@ use thiserror::Error;
 
 use super::flows::{AddressRange, Flows, Order, Samples};
 use super::frame::{Template, Transport, Tunnel, address_bytes, low_16_bits, write_outer_udp};
-use super::stamp::{Instant, Stamp};
-use crate::headers::{header_at, length_field};
+use super::sender::INGRESS_PORT;
+use super::stamp::{Control, Instant, STAMP_LEN, Signature, Stamp};
+use crate::headers::{ethertype_and_offset, header_at, length_field};
 use crate::pipeline::traffic::Random;
 #[doc(hidden)]
 pub use crate::released::generator::stream::*;
@@ -94,7 +96,32 @@ pub struct Stream {
     templates: Vec<Template>,
     sizes: Samples,
     order: Samples,
-    sequences: Vec<u32>,
+    /// The next frame's sequence number.
+    sequence: u32,
+    /// The number of frames of each flow so far; empty if no header depends on it.
+    flow_frames: Vec<u32>,
+}
+
+/// One core's part of a stream's frames: the positions `start..end` out of `total`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Share {
+    start: u64,
+    end: u64,
+    total: u64,
+}
+
+impl Share {
+    pub(super) const ALL: Self = Self { start: 0, end: 1, total: 1 };
+
+    pub(super) fn fraction(self) -> f64 {
+        (self.end - self.start) as f64 / self.total as f64
+    }
+
+    /// The part of `frames`. The parts of all cores add up to it exactly.
+    pub(super) fn of(self, frames: u64) -> u64 {
+        let scaled = |position| u128::from(frames) * u128::from(position) / u128::from(self.total);
+        u64::try_from(scaled(self.end) - scaled(self.start)).unwrap_or(frames)
+    }
 }
 
 impl Stream {
@@ -122,8 +149,9 @@ impl Stream {
         let mut random = Random(0x8000_0000_0000_0001 ^ spec.seed << 1);
         let sizes = Samples::weighted(spec.sizes.iter().map(|(_, weight)| *weight), &mut random);
         let order = Samples::for_flows(count, order, &mut random);
-        let sequences = vec![0; count as usize];
-        Ok(Self { spec, run, templates, sizes, order, sequences })
+        let counts_frames = spec.transport != Transport::Udp || spec.flows.connection.is_some();
+        let flow_frames = vec![0; if counts_frames { count as usize } else { 0 }];
+        Ok(Self { spec, run, templates, sizes, order, sequence: 0, flow_frames })
     }
 
     /// The run identifier that each frame carries in its trailer.
@@ -157,19 +185,11 @@ impl Stream {
     #[inline]
     pub fn write(&mut self, buffer: &mut [u8], due: Instant) -> usize {
         let (size, flow) = (self.sizes.next(), self.order.next());
-        let sequence = self.take_sequence_numbers(flow, 1);
+        let sequence = self.take_sequence_numbers(1);
+        let index_in_flow = self.take_index_in_flow(flow);
         let template = self.template(size);
-        let frame = &mut buffer[..template.bytes.len()];
-        frame.copy_from_slice(&template.bytes);
-        self.write_stamp(&mut frame[template.payload..], flow, sequence, due, template.body);
-        let (connection, index) = self.connection_index(sequence);
-        let addresses = self.spec.flows.addresses_of(flow, connection);
-        template.write_addresses(frame, &self.spec.flows, &addresses);
-        self.write_transport(template, frame, addresses.source_port, index);
-        if let Some(tunnel) = &self.spec.tunnel {
-            write_outer_udp(tunnel, frame, template.l2, flow);
-        }
-        frame.len()
+        let stamp = self.stamp(template.bytes.len() - template.payload, flow, sequence, due);
+        self.write_frame(template, buffer, stamp, (flow, index_in_flow))
     }
 
     /// The maximum number of frames in a GSO packet; zero if the stream cannot use GSO.
@@ -186,16 +206,17 @@ impl Stream {
     #[inline]
     pub fn write_train(&mut self, buffer: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
         let (size, flow) = (self.sizes.next(), self.order.next());
-        let first_sequence = self.take_sequence_numbers(flow, count);
+        let first_sequence = self.take_sequence_numbers(count);
         let template = self.template(size);
         let (headers, payload) = template.bytes.split_at(template.payload);
         let length = headers.len() + payload.len() * count as usize;
         let frame = &mut buffer[..length];
         frame[..headers.len()].copy_from_slice(headers);
         let segments = frame[headers.len()..].chunks_exact_mut(payload.len());
-        for (segment, sequence) in segments.zip(first_sequence..) {
+        for (segment, index) in segments.zip(0..) {
             segment.copy_from_slice(payload);
-            self.write_stamp(segment, flow, sequence, due, template.body);
+            let sequence = first_sequence.wrapping_add(index);
+            self.stamp(payload.len(), flow, sequence, due).write(segment, Sum::ZERO);
         }
         let addresses = self.spec.flows.addresses_of(flow, 0);
         let offload = template.make_gso(frame, payload.len());
@@ -204,31 +225,126 @@ impl Stream {
         (length, offload)
     }
 
-    /// Reserves `count` sequence numbers of a flow, and returns the first.
+    /// The parameters of the stream.
+    pub fn spec(&self) -> &StreamSpec {
+        &self.spec
+    }
+
+    pub(super) fn signature(&self) -> Signature {
+        let template = self.template(0);
+        let headers_len = template.payload - ethertype_and_offset(&template.bytes).1;
+        Signature { run: self.run, headers_len: length_field(headers_len).get() }
+    }
+
+    pub(super) fn next_sequence(&self) -> u32 {
+        self.sequence
+    }
+
+    /// The length of the longest frame behind its Ethernet header and VLAN tags.
+    pub(super) fn longest_packet(&self) -> usize {
+        self.longest() - ethertype_and_offset(&self.template(0).bytes).1
+    }
+
+    /// Divides the flows among `cores` cores. `None` if a core would have none.
+    pub(super) fn split(self, cores: u32) -> Option<Vec<(Self, Share)>> {
+        if cores == 1 {
+            return Some(vec![(self, Share::ALL)]);
+        }
+        let mut share = Share { start: 0, end: 0, total: self.order.values.len() as u64 };
+        let part = |core| {
+            let order = self.order.with_remainder(core, cores);
+            share = Share { start: share.end, end: share.end + order.values.len() as u64, ..share };
+            (share.start < share.end).then(|| (Self { order, ..self.clone() }, share))
+        };
+        (0..cores).map(part).collect()
+    }
+
+    /// Builds the next frame, or a GSO packet of `count` frames. `None` if no buffer is free.
     #[inline(always)]
-    fn take_sequence_numbers(&mut self, flow: u32, count: u32) -> u32 {
-        let next_sequence = &mut self.sequences[flow as usize];
-        std::mem::replace(next_sequence, next_sequence.wrapping_add(count))
+    pub(super) fn next_packet(
+        &mut self,
+        pool: &mut Pool,
+        now: Instant,
+        count: u64,
+    ) -> Option<Packet> {
+        let count = u32::try_from(count).ok()?;
+        let (longest, headers) = (self.longest(), self.template(0).payload);
+        let capacity = headers + (longest - headers) * count as usize;
+        let mut packet = Packet::with_room(pool, INGRESS_PORT, capacity).ok()?;
+        let length = if count == 1 {
+            self.write(packet.room(), now)
+        } else {
+            let (length, offload) = self.write_train(packet.room(), now, count);
+            packet.offload = offload;
+            length
+        };
+        let has_room = packet.set_len(length);
+        debug_assert!(has_room, "there is room for the longest");
+        Some(packet)
+    }
+
+    /// Builds the shortest frame with the headers of `flow`, and a control stamp.
+    pub(super) fn control_frame(&self, control: Control, flow: u32, value: u32) -> Vec<u8> {
+        let headers = self.template(0);
+        let size = length_field(headers.payload - headers.l2 + STAMP_LEN).get();
+        let template = Template::new(&self.spec, size);
+        let template = template.unwrap_or_else(|_| unreachable!("the stream's frames are longer"));
+        let mut frame = vec![0; template.bytes.len()];
+        self.write_frame(&template, &mut frame, control.stamp(self.run, [value, 0]), (flow, 0));
+        frame
     }
 
     #[inline(always)]
-    fn write_stamp(&self, payload: &mut [u8], flow: u32, sequence: u32, due: Instant, body: Sum) {
-        let stamp = Stamp {
+    fn write_frame(
+        &self,
+        template: &Template,
+        buffer: &mut [u8],
+        stamp: Stamp,
+        (flow, index_in_flow): (u32, u32),
+    ) -> usize {
+        let frame = &mut buffer[..template.bytes.len()];
+        frame.copy_from_slice(&template.bytes);
+        stamp.write(&mut frame[template.payload..], Sum::ZERO);
+        let (connection, index) = self.connection_index(index_in_flow);
+        let addresses = self.spec.flows.addresses_of(flow, connection);
+        template.write_addresses(frame, &self.spec.flows, &addresses);
+        self.write_transport(template, frame, addresses.source_port, index);
+        if let Some(tunnel) = &self.spec.tunnel {
+            write_outer_udp(tunnel, frame, template.l2, flow);
+        }
+        frame.len()
+    }
+
+    /// Reserves `count` sequence numbers, and returns the first.
+    #[inline(always)]
+    fn take_sequence_numbers(&mut self, count: u32) -> u32 {
+        let next = self.sequence.wrapping_add(count);
+        std::mem::replace(&mut self.sequence, next)
+    }
+
+    #[inline(always)]
+    fn take_index_in_flow(&mut self, flow: u32) -> u32 {
+        let Some(count) = self.flow_frames.get_mut(flow as usize) else { return 0 };
+        std::mem::replace(count, count.wrapping_add(1))
+    }
+
+    #[inline(always)]
+    fn stamp(&self, payload_len: usize, flow: u32, sequence: u32, time: Instant) -> Stamp {
+        Stamp {
             run: self.run.into(),
             check: 0.into(),
-            payload: length_field(payload.len()),
+            payload: length_field(payload_len),
             flow: flow.into(),
             sequence: sequence.into(),
-            time: due.to_stamp(),
-        };
-        stamp.write(payload, body);
+            time: time.to_stamp(),
+        }
     }
 
     fn template(&self, size: u32) -> &Template {
         &self.templates[size as usize]
     }
 
-    /// Splits a flow's sequence number into the index of its TCP connection and the packet's index
+    /// Splits a frame's index in its flow into the index of its TCP connection and its index
     /// within that connection. A flow with one endless connection skips the SYN.
     #[inline(always)]
     fn connection_index(&self, sequence: u32) -> (u32, u32) {
@@ -335,7 +451,7 @@ mod tests {
             NetHeaders::Arp(_) => panic!("IP was asked for"),
         }
         let stamp = Stamp::read(frame).unwrap();
-        assert!(stamp.run.get() == 7 && stamp.is_intact(frame));
+        assert!(stamp.run.get() == 7 && stamp.is_intact(frame) && stamp.verifies());
     }
 
     #[test]
@@ -381,6 +497,16 @@ mod tests {
         }
         let tcp = Stream::new(spec(false, Transport::Tcp), 7).unwrap();
         assert_eq!(tcp.train(), 0);
+    }
+
+    #[test]
+    fn cores_divide_the_flows_and_the_frames_exactly() {
+        let stream = || Stream::new(spec(false, Transport::Udp), 7).unwrap();
+        let parts = stream().split(3).unwrap();
+        assert_eq!(Vec::from_iter(parts.iter().map(|(_, share)| share.of(67))), [23, 22, 22]);
+        assert_eq!(parts.iter().map(|(_, share)| share.of(257)).sum::<u64>(), 257);
+        assert_eq!(parts[2].0.order.values[..2], [2, 5]);
+        assert!(stream().split(68).is_none());
     }
 
     #[test]

@@ -1,14 +1,175 @@
-//! Formats the result of a generator run as text and as report figures.
+//! Formats the result of a trial as text and as report figures.
 
 use std::fmt;
 
-use dataplane::cpu;
-
+use super::outcome::{Outcome, cycles_to_us};
 use super::tester::Run;
+use super::window::WINDOW_FRAMES;
 use crate::document::{Better, Figure, HEDDLE, Key, PERCENTILE, Point};
 
 /// The latency percentiles that are reported.
 pub const PERCENTILES: [f64; 6] = [50.0, 90.0, 99.0, 99.9, 99.99, 100.0];
+
+/// The backlog from which the sender's catching up is named as a possible cause of loss: what a
+/// small receive ring holds.
+const MAX_HARMLESS_BACKLOG: u64 = 256;
+
+const WITHOUT_STAMPS: &str = "replayed frames have no stamp, so reordering and latency are not \
+    measured, and a frame counts as lost if NAT or a tunnel has changed it";
+
+impl Outcome {
+    /// The results as report figures. Those that may be inexact are marked as disturbed.
+    pub fn figures(&self) -> Vec<Figure> {
+        let mut figures = vec![
+            self.figure("asked for", "frames", None, self.asked as f64),
+            self.figure("sent", "frames", None, self.sent as f64),
+            self.figure("interrupted", "runs", None, self.is_interrupted.into()),
+            self.rate_figure("offered", self.sent_per_second()),
+        ];
+        if self.has_receiver {
+            figures.push(self.rate_figure("received", self.received_per_second()));
+            figures.extend(self.arrival_figures());
+        }
+        if !self.latencies.is_empty() {
+            figures.extend(PERCENTILES.map(|percentile| self.latency_figure(percentile)));
+        }
+        figures
+    }
+
+    fn arrival_figures(&self) -> Vec<Figure> {
+        let uncertainty = self.uncertainties().into_iter().next();
+        let count = |quantity, count: u64| {
+            let figure = self.figure(quantity, "frames", Some(Better::Lower), count as f64);
+            Figure { disturbed: uncertainty.clone(), ..figure }
+        };
+        let mut reordered = count("reordered", self.reordered);
+        if !self.has_stamps {
+            reordered.disturbed = Some(WITHOUT_STAMPS.to_owned());
+        }
+        let mut figures = vec![
+            Figure { better: None, ..count("frames received", self.received) },
+            count("lost", self.lost),
+            count("late", self.late),
+            count("corrupt", self.corrupted),
+            reordered,
+            count("duplicates", self.duplicates),
+            count("beyond the window", self.beyond_window),
+            count("missed by the tester", self.missed),
+            self.figure("unrelated", "frames", None, self.foreign as f64),
+        ];
+        if let Some(forward) = self.forward_lost {
+            figures.push(count("lost before the reflector", forward));
+            figures.push(count("lost after the reflector", self.lost - forward));
+        }
+        figures
+    }
+
+    fn rate_figure(&self, quantity: &str, per_second: f64) -> Figure {
+        self.figure(quantity, "Mpps", Some(Better::Higher), per_second / 1e6).under(self.conditions)
+    }
+
+    fn latency_figure(&self, percentile: f64) -> Figure {
+        let is_reflected = self.forward_lost.is_some();
+        let quantity = if is_reflected { "latency, round trip" } else { "latency, one way" };
+        let mut figure =
+            self.figure(quantity, "µs", Some(Better::Lower), self.latency_us(percentile));
+        figure.key.at = Some(Point { axis: PERCENTILE.to_owned(), value: percentile });
+        figure.under(self.conditions)
+    }
+
+    fn figure(&self, quantity: &str, unit: &str, better: Option<Better>, value: f64) -> Figure {
+        let key = Key::new("generator", "one run", quantity, HEDDLE);
+        let conditions = Some(self.conditions);
+        Figure { better, conditions, ..Figure::new(key, unit, Better::Lower, [value]) }
+    }
+
+    /// The reasons why the counts of arrivals may be inexact, or not due to the device.
+    fn uncertainties(&self) -> Vec<String> {
+        let Self { missed, beyond_window, longest_backlog, .. } = self;
+        let mut reasons = Vec::new();
+        if *missed > 0 {
+            reasons.push(format!(
+                "{missed} of the received frames were dropped by the tester and not verified"
+            ));
+        }
+        if *beyond_window > 0 {
+            reasons.push(format!(
+                "{beyond_window} frames arrived more than {WINDOW_FRAMES} frames out of order, \
+                 and may be duplicates"
+            ));
+        }
+        if self.lost > 0 && *longest_backlog > MAX_HARMLESS_BACKLOG {
+            reasons.push(format!(
+                "the tester fell up to {longest_backlog} frames behind its schedule, and catching \
+                 up may have caused loss"
+            ));
+        }
+        reasons
+    }
+
+    fn write_sent(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { asked, sent, seconds, oversized, .. } = self;
+        let mpps = self.sent_per_second() / 1e6;
+        writeln!(f, "sent {sent} of {asked} frames in {seconds:.3} s: {mpps:.4} Mpps")?;
+        let cause = match self.is_interrupted {
+            true => "not sent: the run was interrupted",
+            false => "not sent: the tester or its device could not send them in time",
+        };
+        let too_long = "not sent: longer than the device's MTU";
+        write_counts(f, [(self.unsent().saturating_sub(*oversized), cause), (*oversized, too_long)])
+    }
+
+    fn write_arrivals(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { received, lost, .. } = self;
+        let loss_percent = *lost as f64 * 100.0 / self.sent.max(1) as f64;
+        writeln!(f, "received {received}, lost {lost} ({loss_percent:.4} %)")?;
+        if let Some(forward) = self.forward_lost {
+            writeln!(f, "  lost before the reflector: {forward}, after it: {}", lost - forward)?;
+        }
+        let counts = [
+            (self.corrupted, "corrupt"),
+            (self.late, "late: after the drain timeout"),
+            (self.reordered, "reordered"),
+            (self.duplicates, "duplicates"),
+            (self.foreign, "unrelated frames"),
+        ];
+        write_counts(f, counts)?;
+        self.uncertainties().iter().try_for_each(|reason| writeln!(f, "  INEXACT: {reason}"))?;
+        if !self.has_stamps {
+            writeln!(f, "{WITHOUT_STAMPS}")?;
+        }
+        if !self.latencies.is_empty() {
+            let latencies = PERCENTILES.map(|p| format!("p{p} {:.1}", self.latency_us(p)));
+            writeln!(f, "latency in µs: {}", latencies.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_sent(f)?;
+        match self.has_receiver {
+            true => self.write_arrivals(f)?,
+            false => writeln!(f, "loss is not measured without a receive device")?,
+        }
+        let disturbed_suffix = if self.conditions.undisturbed() { "" } else { ", DISTURBED" };
+        let (share, gap) = (self.conditions.share, self.conditions.longest_gap_us);
+        writeln!(
+            f,
+            "the tester had {share:.3} of its core, longest stall {gap:.0} µs{disturbed_suffix}"
+        )
+    }
+}
+
+/// Writes a line for each count that is not zero.
+fn write_counts<const N: usize>(
+    f: &mut fmt::Formatter<'_>,
+    counts: [(u64, &str); N],
+) -> fmt::Result {
+    let mut counts = counts.into_iter().filter(|(count, _)| *count > 0);
+    counts.try_for_each(|(count, label)| writeln!(f, "  {count} {label}"))
+}
 
 impl Run {
     /// The receive rate in frames per second.
@@ -18,66 +179,17 @@ impl Run {
 
     /// A latency percentile, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> f64 {
-        let cycles = self.latencies.value_at_percentile(percentile);
-        cycles as f64 / (cpu::tsc_frequency() as f64 / 1e6)
+        cycles_to_us(self.latencies.value_at_percentile(percentile))
     }
 
     /// The run's results as report figures.
     pub fn figures(&self) -> Vec<Figure> {
-        let key_for = |quantity| Key::new("generator", "one run", quantity, HEDDLE);
-        let new_figure = |quantity, unit, better, value| {
-            Figure::new(key_for(quantity), unit, better, [value]).under(self.conditions)
-        };
-        let count_figure =
-            |quantity, count: u64| new_figure(quantity, "frames", Better::Lower, count as f64);
-        let mpps = self.received_per_second() / 1e6;
-        let mut figures = vec![
-            new_figure("received", "Mpps", Better::Higher, mpps),
-            count_figure("lost", self.lost()),
-            count_figure("reordered", self.arrivals.reordered),
-            count_figure("duplicates", self.arrivals.duplicates),
-            count_figure("corrupt", self.arrivals.corrupt),
-            count_figure("missed by the tester", self.missed),
-        ];
-        if !self.latencies.is_empty() {
-            figures.extend(PERCENTILES.map(|value| {
-                let at = Some(Point { axis: PERCENTILE.to_owned(), value });
-                let latency =
-                    new_figure("latency, one way", "µs", Better::Lower, self.latency_us(value));
-                Figure { key: Key { at, ..latency.key }, ..latency }
-            }));
-        }
-        figures
+        self.to_outcome().figures()
     }
 }
 
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { intended, sent, seconds, missed, arrivals, conditions, .. } = self;
-        let mpps = *sent as f64 / seconds / 1e6;
-        writeln!(f, "sent {sent} of {intended} frames in {seconds:.3} s: {mpps:.4} Mpps")?;
-        let lost = self.lost();
-        let loss_percent = lost as f64 * 100.0 / (*intended).max(1) as f64;
-        writeln!(f, "received {}, lost {lost} ({loss_percent:.4} %)", arrivals.received)?;
-        let counts = [
-            (arrivals.reordered, "reordered"),
-            (arrivals.duplicates, "duplicates"),
-            (arrivals.corrupt, "corrupt"),
-            (arrivals.foreign, "unrelated frames"),
-            (*missed, "missed because the tester fell behind"),
-        ];
-        for (count, label) in counts.into_iter().filter(|(count, _)| *count > 0) {
-            writeln!(f, "  {count} {label}")?;
-        }
-        if !self.latencies.is_empty() {
-            let latencies = PERCENTILES.map(|p| format!("p{p} {:.1}", self.latency_us(p)));
-            writeln!(f, "latency in µs: {}", latencies.join(", "))?;
-        }
-        let disturbed_suffix = if conditions.undisturbed() { "" } else { ", DISTURBED" };
-        let (share, gap) = (conditions.share, conditions.longest_gap_us);
-        writeln!(
-            f,
-            "the tester had {share:.3} of its core, longest stall {gap:.0} µs{disturbed_suffix}"
-        )
+        self.to_outcome().fmt(f)
     }
 }

@@ -1,52 +1,55 @@
-//! The generator's send and receive loop. One thread does both, so no frame waits for another
-//! thread and both ends use the same clock.
+//! Runs trials: starts the cores, and collects their counters.
 
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Barrier};
+use std::thread;
 use std::time::Duration;
 
-use dataplane::counters::PortCounters;
-use dataplane::ids::{MacAddr, PortId};
-use dataplane::memory::{Frame, Packet, Pool};
+use dataplane::ids::MacAddr;
+use dataplane::memory::{Packet, Pool};
 use dataplane::port::Port;
-use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pacer, to_cycles, to_duration, truncate};
+use super::fingerprint::Outstanding;
+use super::live::LiveRates;
+use super::outcome::{Counts, DeviceCounts, Offered, Outcome};
+use super::pace::{to_cycles, truncate};
 use super::replay::Replay;
-use super::sink::{Arrivals, Sink};
+use super::sender::{INGRESS_PORT, Lane};
+use super::sink::{Arrivals, ControlFrames, Sink};
 use super::stamp::Instant;
-use super::stream::Stream;
+use super::stream::{Share, Stream};
+use super::worker::{CoreIo, CorePort, Direction, Trial, Worker};
 use crate::cancel::Cancel;
 use crate::document::Conditions;
-use crate::pipeline::measure::CpuShareMeter;
+use crate::pipeline::measure;
 #[doc(hidden)]
 pub use crate::released::generator::tester::*;
+use crate::threads::join;
 
-const BATCH_SIZE: usize = 64;
-
-/// A placeholder for the ingress port of generated frames.
-const INGRESS_PORT: PortId = PortId(0);
-
-/// The default wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
-/// for devices that buffer that long.
+/// How long [`Tester::run`] waits for frames after the last arrival, by default.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How often the sink is read while a switch is timed. Each read takes the ring's cache lines from
 /// the switch's core.
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
 
+/// The part of a timed trial after which [`Outcome::queue_growth`] is measured.
+const FINAL_PART: f64 = 0.9;
+
 /// The source of the frames to send.
 #[derive(Debug)]
 pub enum Source {
     /// Generated frames.
     Stream(Box<Stream>),
-    /// The frames of a capture, with their original timing.
+    /// The frames of a capture.
     Replay(Replay),
 }
 
 /// The rate, burst size and length of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Plan {
-    /// Frames per second; `None` for the maximum rate. A replay uses its own timing.
+    /// Frames per second; `None` for the maximum rate, or for a replay's own timing.
     pub rate: Option<f64>,
     /// Frames per burst, at least one.
     pub burst: u64,
@@ -63,7 +66,16 @@ pub enum Amount {
     Frames(u64),
 }
 
-/// The counters and latencies of one run of the packet generator.
+/// How long a trial waits for frames after it has sent the last one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Timeouts {
+    pub(super) drain: Duration,
+    pub(super) late: Duration,
+    /// If not, frames that arrive after `drain` count as received.
+    pub(super) marks_late: bool,
+}
+
+/// The counters and latencies of one run of the packet generator. [`Outcome`] has more detail.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The number of frames that were scheduled to be sent.
@@ -77,7 +89,7 @@ pub struct Run {
     pub missed: u64,
     /// The counters of received frames.
     pub arrivals: Arrivals,
-    /// Latency from each frame's scheduled send time to its reception, in cycles.
+    /// Latency from sending a frame to receiving it, in cycles.
     pub latencies: Histogram<u64>,
     /// The scheduling conditions of the tester's thread.
     pub conditions: Conditions,
@@ -93,58 +105,17 @@ pub struct TesterIo {
 
 /// A packet generator combined with the sink that verifies its frames.
 pub struct Tester {
-    pool: Pool,
-    ports: Vec<Box<dyn Port>>,
-    source: Source,
-    sink: Sink,
-    batch: Vec<Packet>,
-    /// Frames per sent packet: more than one with GSO.
-    gso_segments: u64,
-    counters: PortCounters,
+    /// The first one runs on the calling thread.
+    workers: Vec<Worker>,
+    /// The cores of the other workers.
+    more_cores: Vec<usize>,
+    directions: Vec<Direction>,
     pub(super) drain_timeout: Duration,
     /// Frames that arrive this long after a run's end count as lost.
     pub(super) max_delay: Option<Duration>,
 }
 
 impl Source {
-    /// Builds the next packet, if it is due and a buffer is free: a single frame, or a GSO packet
-    /// of `count` frames.
-    #[inline(always)]
-    fn next_packet(
-        &mut self,
-        pool: &mut Pool,
-        pacer: &mut Pacer,
-        now: Instant,
-        count: u64,
-    ) -> Option<Packet> {
-        match self {
-            Self::Stream(stream) => {
-                let capacity = stream.longest() * usize::try_from(count).unwrap_or(1);
-                let mut packet = Packet::with_room(pool, INGRESS_PORT, capacity).ok()?;
-                let Some(due) = pacer.next_due(now, count) else {
-                    pool.give(packet.into_frame());
-                    return None;
-                };
-                let length = match u32::try_from(count) {
-                    Ok(0 | 1) | Err(_) => stream.write(packet.room(), due),
-                    Ok(count) => {
-                        let (length, offload) = stream.write_train(packet.room(), due, count);
-                        packet.offload = offload;
-                        length
-                    }
-                };
-                let has_room = packet.set_len(length);
-                debug_assert!(has_room, "there is room for the longest");
-                Some(packet)
-            }
-            Self::Replay(replay) => {
-                let packet = Packet::holding(pool, INGRESS_PORT, replay.due_frame(now)?).ok()?;
-                replay.advance();
-                Some(packet)
-            }
-        }
-    }
-
     /// The mean frame length in bytes.
     pub fn mean_len(&self) -> f64 {
         match self {
@@ -161,35 +132,53 @@ impl Source {
         }
     }
 
-    fn is_exhausted(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         matches!(self, Self::Replay(replay) if replay.is_finished())
+    }
+
+    pub(super) fn stream(&self) -> Option<&Stream> {
+        match self {
+            Self::Stream(stream) => Some(stream),
+            Self::Replay(_) => None,
+        }
+    }
+
+    pub(super) fn sink(&self) -> Sink {
+        match self {
+            Self::Stream(stream) => Sink::of_stream(stream.signature(), stream.flows()),
+            Self::Replay(replay) => Sink::of_capture(Outstanding::new(replay.fingerprints())),
+        }
     }
 }
 
 impl Plan {
-    /// The number of frames to send, or zero if that is not known in advance.
-    fn frame_count(&self) -> u64 {
-        match (self.amount, self.rate) {
-            (Amount::Frames(count), _) => count,
-            (Amount::Time(time), Some(rate)) => truncate(time.as_secs_f64() * rate),
-            (Amount::Time(_), None) => 0,
+    /// The number of frames to send, if that is known in advance.
+    pub(super) fn frame_count(&self) -> Option<u64> {
+        match self.amount {
+            Amount::Frames(count) => Some(count),
+            // The product can be slightly below the exact integer.
+            Amount::Time(time) => self.rate.map(|rate| truncate(time.as_secs_f64() * rate + 1e-6)),
         }
     }
 }
 
-impl Amount {
-    #[inline(always)]
-    fn frames_left(self, elapsed: Duration, sent: u64) -> u64 {
-        match self {
-            Self::Time(time) if elapsed >= time => 0,
-            Self::Time(_) => u64::MAX,
-            Self::Frames(count) => count.saturating_sub(sent),
-        }
+impl Timeouts {
+    /// Frames that arrive more than `drain` after the last one was sent are late. While frames are
+    /// missing, the trial then goes on until none has arrived for `late`.
+    pub const fn new(drain: Duration, late: Duration) -> Self {
+        Self { drain, late, marks_late: true }
+    }
+}
+
+impl Default for Timeouts {
+    /// Two seconds, as in RFC 2544, section 23, and one more for late frames.
+    fn default() -> Self {
+        Self::new(Duration::from_secs(2), Duration::from_secs(1))
     }
 }
 
 impl Run {
-    /// Frames that were due and did not arrive.
+    /// Frames that were due and were not received, whether or not they were sent.
     pub fn lost(&self) -> u64 {
         self.intended.saturating_sub(self.arrivals.received)
     }
@@ -199,145 +188,91 @@ impl Tester {
     /// Creates a tester that sends from `source` on the first port, and verifies what arrives on
     /// any port.
     pub fn new(TesterIo { pool, ports }: TesterIo, source: Source) -> Self {
-        let sink = match &source {
-            Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
-            Source::Replay(_) => Sink::of_strangers(),
-        };
-        let (batch, counters) = (Vec::with_capacity(BATCH_SIZE), PortCounters::default());
-        let drain_timeout = DRAIN_TIMEOUT;
-        Self {
-            pool,
-            ports,
-            source,
-            sink,
-            batch,
-            gso_segments: 1,
-            counters,
-            drain_timeout,
-            max_delay: None,
-        }
+        let receiving = |port| CorePort { port, receives: Some(0), counters: Arc::default() };
+        let io = CoreIo::new(pool, ports.into_iter().map(receiving).collect());
+        let sinks = vec![source.sink()];
+        let lanes = vec![Lane { source, share: Share::ALL, port: 0, mtu: usize::MAX }];
+        Self::with_workers(vec![Worker { io, lanes }], Vec::new(), sinks)
     }
 
-    /// Sends and receives traffic as `plan` specifies. Frames that earlier runs left in the receive
-    /// queues are discarded first.
+    /// Sends and receives traffic as `plan` specifies. Frames of earlier runs are not counted.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
-        while self.receive() > 0 {}
-        self.sink.reset();
-        if let Source::Replay(replay) = &mut self.source {
-            replay.rewind();
-        }
-        let meter = CpuShareMeter::start();
-        let mut pacer = Pacer::new(dataplane::cpu::tsc_frequency(), plan.rate, plan.burst);
-        self.gso_segments = self.max_gso_segments().min(plan.burst).max(1);
-        let (mut intended, mut sent) = (0, 0);
-        let (start, mut last, mut longest_gap) = (pacer.start, pacer.start, 0);
-        while !cancel.is_cancelled() {
-            let now = Instant::now();
-            longest_gap = longest_gap.max(now.0 - last.0);
-            last = now;
-            let remaining = plan.amount.frames_left(to_duration(now.0 - start.0), intended);
-            if remaining == 0 || self.source.is_exhausted() {
-                break;
-            }
-            let batch_len = self.build_batch(&mut pacer, now, remaining);
-            intended += batch_len;
-            sent += self.send(batch_len);
-            self.receive();
-        }
-        // If this thread is descheduled at the end, the last frames are sent late, as after any
-        // other stall. A backlog of more than a batch means that the load was not offered, and
-        // counts as lost.
-        let overdue_frames = plan.frame_count().saturating_sub(intended);
-        if overdue_frames <= BATCH_SIZE as u64 && !cancel.is_cancelled() {
-            let batch_len = self.build_batch(&mut pacer, last, overdue_frames);
-            intended += batch_len;
-            sent += self.send(batch_len);
-        }
-        let seconds = to_duration(last.0 - start.0).as_secs_f64();
-        let conditions = meter.stop(longest_gap);
-        let timely_arrivals = self.max_delay.map(|delay| self.receive_for(delay));
-        self.drain(sent);
-        let arrivals = timely_arrivals.unwrap_or(self.sink.arrivals());
-        let latencies = self.sink.latencies().clone();
-        // A replayed capture can end before the planned number of frames; the remainder does not
-        // count as scheduled.
-        let intended =
-            if self.source.is_exhausted() { intended } else { intended.max(plan.frame_count()) };
-        Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
+        let counts = self.trial(plan, self.run_timeouts(), cancel).swap_remove(0);
+        Outcome::new(counts, DeviceCounts::default()).into()
     }
 
-    fn max_gso_segments(&self) -> u64 {
-        match (&self.source, self.ports.first()) {
-            (Source::Stream(stream), Some(port)) if port.capabilities().udp_gso => {
-                stream.train().into()
-            }
-            _ => 1,
-        }
+    /// Closes the ports, and returns the pool with their buffers.
+    pub fn close(self) -> Pool {
+        Vec::from_iter(self.workers.into_iter().map(|worker| worker.io.close())).swap_remove(0)
     }
 
-    /// Builds the frames that are due, up to `limit` and one batch, and returns their number.
-    fn build_batch(&mut self, pacer: &mut Pacer, now: Instant, limit: u64) -> u64 {
-        let Self { pool, source, batch, gso_segments, .. } = self;
-        let mut frame_count = 0;
-        while frame_count < limit.min(BATCH_SIZE as u64) {
-            let segments = (limit - frame_count).min(*gso_segments);
-            let Some(packet) = source.next_packet(pool, pacer, now, segments) else { break };
-            batch.push(packet);
-            frame_count += segments;
-        }
-        frame_count
+    /// There is at least one worker and one sink, and each worker has a lane for each sink.
+    pub(super) fn with_workers(
+        workers: Vec<Worker>,
+        more_cores: Vec<usize>,
+        sinks: Vec<Sink>,
+    ) -> Self {
+        let directions = sinks.into_iter().map(Direction::new).collect();
+        Self { workers, more_cores, directions, drain_timeout: DRAIN_TIMEOUT, max_delay: None }
     }
 
-    /// Transmits the batch of `frame_count` frames, and returns how many the device accepted.
-    fn send(&mut self, frame_count: u64) -> u64 {
-        let Some(port) = self.ports.first_mut().filter(|_| frame_count > 0) else { return 0 };
-        let drops = port.transmit(&mut self.pool, &mut self.batch);
-        frame_count.saturating_sub((drops.full + drops.failed) * self.gso_segments)
+    /// The timeouts of [`Tester::run`].
+    pub(super) fn run_timeouts(&self) -> Timeouts {
+        let drain = self.max_delay.unwrap_or_default();
+        Timeouts { drain, late: self.drain_timeout, marks_late: self.max_delay.is_some() }
     }
 
-    /// Receives and verifies one batch from each port, and returns the number of frames.
-    fn receive(&mut self) -> usize {
-        let Self { pool, ports, sink, batch, counters, .. } = self;
-        let mut received = 0;
-        pool.collect();
-        for port in ports {
-            port.receive(pool, batch, BATCH_SIZE, Nanos::default(), counters);
-            let now = Instant::now();
-            received += batch.len();
-            for packet in batch.drain(..) {
-                sink.take(&packet, now);
-                pool.give(packet.into_frame());
-            }
-        }
-        received
+    /// Runs one trial, and returns the counters of each direction.
+    pub(super) fn trial(
+        &mut self,
+        plan: &Plan,
+        timeouts: Timeouts,
+        cancel: &Cancel,
+    ) -> Vec<Counts> {
+        self.start_sinks(plan);
+        let results = self.run_workers(plan, timeouts, cancel);
+        let worst = |worst, (_, own): &(_, Conditions)| Conditions::worse_of(worst, Some(*own));
+        let conditions = results.iter().fold(None, worst).unwrap_or(results[0].1);
+        let counts_of = |(index, direction): (usize, &Direction)| {
+            let mut offered = Offered::default();
+            results.iter().for_each(|(lanes, _)| offered.add(lanes[index]));
+            let sink = direction.sink();
+            let tally = self.has_receiver().then(|| sink.tally().clone());
+            Counts { offered, conditions, has_stamps: sink.has_stamps(), tally }
+        };
+        self.directions.iter().enumerate().map(counts_of).collect()
     }
 
-    fn receive_for(&mut self, time: Duration) -> Arrivals {
-        let end = Instant::now().0 + to_cycles(time);
-        while Instant::now().0 < end {
-            self.receive();
-        }
-        self.sink.arrivals()
+    pub(super) fn core_count(&self) -> usize {
+        self.workers.len()
     }
 
-    /// Receives the frames still in flight, until all have arrived or the drain timeout passes.
-    fn drain(&mut self, sent: u64) {
-        let mut last_arrival = Instant::now();
-        let timeout = to_cycles(self.drain_timeout);
-        while self.sink.arrivals().received < sent {
-            // The clock is read first, so that a delay of this thread cannot count as a loss.
-            let (now, before) = (Instant::now(), self.sink.arrivals().received);
-            self.receive();
-            if self.sink.arrivals().received > before {
-                last_arrival = now;
-            } else if now.0 - last_arrival.0 >= timeout {
-                break;
-            }
-        }
+    /// The stream of a direction, unless that is a replay.
+    pub(super) fn stream(&self, direction: usize) -> Option<&Stream> {
+        self.workers[0].lanes.get(direction)?.source.stream()
+    }
+
+    pub(super) fn show_live_rates(&self) -> Option<LiveRates> {
+        let totals = self.directions.iter().map(|direction| Arc::clone(&direction.progress));
+        LiveRates::start(totals.collect(), self.has_receiver())
+    }
+
+    /// Sends a control frame in a direction. It is dropped if the device has no room.
+    pub(super) fn send_control_frame(&mut self, direction: usize, frame: &[u8]) {
+        let Worker { io, lanes } = &mut self.workers[0];
+        let Some(io) = io.transmit_side(lanes[direction].port) else { return };
+        io.batch.extend(Packet::holding(io.pool, INGRESS_PORT, frame));
+        io.port.transmit(io.pool, io.batch);
+    }
+
+    /// Returns the control frames of a direction that have arrived since the last call.
+    pub(super) fn take_control_frames(&mut self, direction: usize) -> ControlFrames {
+        self.receive();
+        self.directions[direction].sink().take_control_frames()
     }
 
     pub(super) fn count_only(&mut self) {
-        self.sink = Sink::of_strangers();
+        *self.directions[0].sink() = Sink::of_strangers();
     }
 
     /// Receives until `count` frames have arrived since the last run began, and none is waiting.
@@ -345,9 +280,9 @@ impl Tester {
     pub(super) fn wait_for(&mut self, count: u64) -> Option<(u64, Instant)> {
         let deadline = Instant::now().0 + to_cycles(4 * self.drain_timeout);
         loop {
-            while self.receive() >= BATCH_SIZE {}
+            self.receive();
             let now = Instant::now();
-            let received = self.sink.arrivals().received;
+            let received = self.directions[0].sink().arrivals().received;
             if received >= count {
                 return Some((received, now));
             }
@@ -361,12 +296,57 @@ impl Tester {
         }
     }
 
-    /// Closes the ports, and returns the pool with their buffers.
-    pub fn close(self) -> Pool {
-        let Self { mut pool, ports, .. } = self;
-        let mut frames: Vec<Frame> = Vec::new();
-        ports.into_iter().for_each(|port| port.close(&mut frames));
-        frames.into_iter().for_each(|frame| pool.give(frame));
-        pool
+    /// Receives the waiting frames of all cores on this thread. That also fills their fill rings.
+    pub(super) fn receive(&mut self) {
+        for worker in &mut self.workers {
+            worker.io.receive(&self.directions, false);
+        }
+    }
+
+    fn has_receiver(&self) -> bool {
+        self.workers[0].io.ports.iter().any(|port| port.receives.is_some())
+    }
+
+    fn start_sinks(&mut self, plan: &Plan) {
+        self.receive();
+        for (index, direction) in self.directions.iter().enumerate() {
+            let streams =
+                self.workers.iter().filter_map(|worker| worker.lanes[index].source.stream());
+            let mut sink = direction.sink();
+            sink.start_trial(streams.map(Stream::next_sequence));
+            if let Amount::Time(time) = plan.amount {
+                let offset = to_cycles(time.mul_f64(FINAL_PART));
+                sink.set_final_part(Instant(Instant::now().0.saturating_add(offset)));
+            }
+        }
+    }
+
+    fn run_workers(
+        &mut self,
+        plan: &Plan,
+        timeouts: Timeouts,
+        cancel: &Cancel,
+    ) -> Vec<(Vec<Offered>, Conditions)> {
+        let Self { workers, more_cores, directions, .. } = self;
+        let (sending_cores, sent) = (AtomicUsize::new(workers.len()), AtomicU64::new(0));
+        let trial = Trial { plan, timeouts, cancel, directions, sending_cores, sent };
+        let start = Barrier::new(workers.len());
+        let run = |worker: &mut Worker| {
+            start.wait();
+            worker.run(&trial)
+        };
+        let run_on = |worker, core| {
+            // The core was checked at the start. If it has gone offline since, the thread shares
+            // another one, which its conditions show.
+            let _ = measure::pin(core);
+            run(worker)
+        };
+        let (first, others) = workers.split_at_mut(1);
+        thread::scope(|scope| {
+            let spawn = |(worker, &core)| scope.spawn(move || run_on(worker, core));
+            let threads: Vec<_> = others.iter_mut().zip(&*more_cores).map(spawn).collect();
+            let first = run(&mut first[0]);
+            [first].into_iter().chain(threads.into_iter().map(join)).collect()
+        })
     }
 }

@@ -1,0 +1,237 @@
+//! `heddle perf gen`: the traffic generator. `heddle perf search` shares the options of its devices
+//! and its stream.
+
+mod devices;
+mod given;
+mod reflect;
+mod replay;
+mod stream;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ::perf::document::Document;
+use ::perf::generator::pace::line_rate;
+use ::perf::generator::{Amount, Outcome, Plan, Rate, Source, Stream, Timeouts, pktgen};
+use clap::Args;
+use config::units::{BitRate, Interval, PacketRate};
+use dataplane::ids::MacAddr;
+
+pub(super) use self::devices::DeviceArgs;
+use self::devices::EngineName;
+pub(super) use self::reflect::{Reflect, run_reflector};
+use self::replay::ReplayArgs;
+pub(super) use self::stream::StreamArgs;
+use super::lab::cancel_on_signals;
+use super::perf::Output;
+use super::{Failure, print};
+
+#[derive(Debug, Args)]
+pub(super) struct Generate {
+    #[command(flatten)]
+    devices: DeviceArgs,
+    #[command(flatten)]
+    stream: StreamArgs,
+    /// The rate of each direction in frames, frame bits or percent of the link: 100kpps, 1Gbps, 50%
+    /// or max. Default: max, or a replay's own timing.
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate: Option<RateArg>,
+    /// Frames per burst. Bursts are evenly spaced.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    burst: u64,
+    /// The duration. Default: 10s, or the whole replay.
+    #[arg(long, value_name = "DURATION")]
+    time: Option<Interval>,
+    /// Send this many frames instead of sending for a duration.
+    #[arg(long, value_name = "N", conflicts_with = "time")]
+    count: Option<u64>,
+    /// Frames that arrive this long after the last one was sent are late.
+    #[arg(long, value_name = "DURATION", default_value = "2s")]
+    drain: Interval,
+    /// After --drain, missing frames are lost when none has arrived for this long.
+    #[arg(long, value_name = "DURATION", default_value = "1s")]
+    late_wait: Interval,
+    /// Also send from the receive device to the transmit device, with swapped addresses.
+    #[arg(long, requires = "from", conflicts_with = "reflector")]
+    both_ways: bool,
+    /// The router to which the receive device sends, if the device under test routes.
+    #[arg(long, value_name = "ADDRESS", requires = "both_ways")]
+    return_gateway: Option<IpAddr>,
+    /// That router's MAC address, instead of resolving it.
+    #[arg(long, value_name = "MAC", requires = "both_ways", conflicts_with = "return_gateway")]
+    return_mac: Option<MacAddr>,
+    #[command(flatten)]
+    replay: ReplayArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum RateArg {
+    Absolute(Rate),
+    /// Percent of the link's speed, counting FCS, preamble and inter-frame gap.
+    Percent(f64),
+}
+
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+
+pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
+    let Generate { devices, rate, output, .. } = arguments;
+    let is_percent = matches!(rate, Some(RateArg::Percent(_)));
+    devices.given.warn_if(!is_percent, &["link_speed"], "unless --rate is in percent");
+    if devices.engine == EngineName::Kernel {
+        return arguments.run_pktgen();
+    }
+    let source = arguments.source()?;
+    let reverse = arguments.reverse_stream(&source)?;
+    let plan = arguments.plan(&source)?;
+    let cancel = cancel_on_signals()?;
+    let mut bench = devices.open_bench(source, reverse, &cancel)?;
+    bench.set_timeouts(Timeouts::new(arguments.drain.duration(), arguments.late_wait.duration()));
+    let live_rates = bench.show_live_rates();
+    let outcomes = devices.on_first_core(|| bench.trials(&plan, &cancel))?;
+    drop(live_rates);
+    bench.close().map_err(Failure::from_error)?;
+    if devices.reflector && outcomes[0].forward_lost.is_none() {
+        eprintln!("warning: the reflector did not report, so the direction of any loss is unknown");
+    }
+    let (document, text) = report(&outcomes);
+    output.print_report(&document, &text)
+}
+
+impl Generate {
+    fn source(&self) -> Result<Source, Failure> {
+        Ok(match self.replay.load(&self.devices, &self.stream, self.rate.is_some())? {
+            Some(replay) => Source::Replay(replay),
+            None => Source::Stream(Box::new(self.stream.build_stream(&self.devices)?)),
+        })
+    }
+
+    fn reverse_stream(&self, forward: &Source) -> Result<Option<Stream>, Failure> {
+        let (true, Source::Stream(forward)) = (self.both_ways, forward) else { return Ok(None) };
+        let device = self.devices.receiver()?;
+        let device = device.ok_or_else(|| Failure::wrong("--both-ways needs two devices"))?;
+        let spec = forward.spec();
+        let (source, tags) = match &spec.tunnel {
+            Some(tunnel) => (tunnel.addresses[1], &tunnel.tags),
+            None => (spec.flows.destinations.address, &spec.tags),
+        };
+        let resolved = self.return_gateway.map(|gateway| device.resolve([source, gateway], tags));
+        let next_hop = resolved.transpose()?.or(self.return_mac);
+        if self.devices.gateway.is_some() && next_hop.is_none() {
+            return Err(Failure::wrong("--both-ways with --gateway needs --return-gateway"));
+        }
+        stream::reversed(forward, device.mac()?, next_hop).map(Some)
+    }
+
+    fn plan(&self, source: &Source) -> Result<Plan, Failure> {
+        let (padded_len, amount) = match source {
+            Source::Stream(stream) => (stream.mean_len(), Amount::Time(DEFAULT_DURATION)),
+            Source::Replay(replay) => {
+                (replay.mean_padded_len(), Amount::Frames(replay.frame_count()))
+            }
+        };
+        let rate = self.frames_per_second(source.mean_len(), padded_len)?;
+        Ok(Plan { rate, burst: self.burst, amount: self.amount().unwrap_or(amount) })
+    }
+
+    fn amount(&self) -> Option<Amount> {
+        self.count.map(Amount::Frames).or(self.time.map(|time| Amount::Time(time.duration())))
+    }
+
+    /// The rate for frames of this mean length, without and with Ethernet's padding.
+    fn frames_per_second(&self, mean_len: f64, padded_len: f64) -> Result<Option<f64>, Failure> {
+        match self.rate {
+            None => Ok(None),
+            Some(RateArg::Absolute(rate)) => Ok(rate.packets_per_second(mean_len)),
+            Some(RateArg::Percent(percent)) => {
+                let unknown = || Failure::wrong("the link's speed is unknown: use --link-speed");
+                let speed = self.devices.link_speed()?.ok_or_else(unknown)?;
+                Ok(Some(line_rate(speed, padded_len) * percent / 100.0))
+            }
+        }
+    }
+
+    /// Runs the kernel's pktgen, which reports only the number of frames sent.
+    fn run_pktgen(&self) -> Result<(), Failure> {
+        let Self { devices, stream, .. } = self;
+        devices.check()?;
+        let unsupported = [
+            "replay",
+            "speed",
+            "loops",
+            "burst",
+            "connection",
+            "seed",
+            "both_ways",
+            "drain",
+            "late_wait",
+            "json",
+            "report",
+        ];
+        devices.given.warn_if(true, &unsupported, "with --engine kernel");
+        devices.given.warn_if(true, &["from"], "with --engine kernel, except for its MAC address");
+        let device = devices.sender()?.ok_or_else(|| Failure::wrong("--to is missing"))?;
+        let spec = stream.spec(devices)?;
+        let size = spec.sizes[0].0.into();
+        let rate = self.frames_per_second(size, size)?;
+        let amount = self.amount().unwrap_or(Amount::Time(DEFAULT_DURATION));
+        let target = (&*device.name, devices.first_core()?);
+        // A signal must not end the process before it has removed the device from pktgen.
+        cancel_on_signals()?;
+        let totals =
+            device.netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), target, &spec, rate, amount));
+        let totals = totals.map_err(Failure::from_error)?.map_err(Failure::from_error)?;
+        print(format!("{} frames sent, {} rejected by the device", totals.frames, totals.errors))
+    }
+}
+
+/// The report and its text. Two directions are told apart by their workloads and by headings.
+fn report(outcomes: &[Outcome]) -> (Document, String) {
+    let mut document = Document::new(std::env::args().skip(1));
+    document.seconds = outcomes.iter().map(|outcome| outcome.seconds).fold(0.0, f64::max);
+    if let [outcome] = outcomes {
+        document.figures = outcome.figures();
+        return (document, outcome.to_string());
+    }
+    let mut text = String::new();
+    for (outcome, direction) in outcomes.iter().zip(["forward", "reverse"]) {
+        for mut figure in outcome.figures() {
+            direction.clone_into(&mut figure.key.workload);
+            document.figures.push(figure);
+        }
+        text += &format!("{direction}:\n{outcome}");
+    }
+    (document, text)
+}
+
+fn parse_rate(text: &str) -> Result<RateArg, &'static str> {
+    if let Some(percent) = text.strip_suffix('%') {
+        let percent = percent.parse().ok().filter(|percent| *percent > 0.0 && *percent <= 100.0);
+        return percent.map(RateArg::Percent).ok_or("expected a percentage above 0, up to 100%");
+    }
+    if text == "max" {
+        return Ok(RateArg::Absolute(Rate::Unlimited));
+    }
+    let packet_rate =
+        text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
+    let parse_bps = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
+    let rate = packet_rate.or_else(parse_bps).map(RateArg::Absolute);
+    rate.map_err(|_| "expected a rate such as 100kpps, 1Gbps, 50% or max")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_parsed() {
+        assert_eq!(parse_rate("100kpps"), Ok(RateArg::Absolute(Rate::Packets(1e5))));
+        assert_eq!(parse_rate("2Gbps"), Ok(RateArg::Absolute(Rate::Bits(2e9))));
+        assert_eq!(parse_rate("max"), Ok(RateArg::Absolute(Rate::Unlimited)));
+        assert_eq!(parse_rate("0.5%"), Ok(RateArg::Percent(0.5)));
+        assert!(
+            ["7 per minute", "0%", "101%", "NaN%"].iter().all(|text| parse_rate(text).is_err())
+        );
+    }
+}

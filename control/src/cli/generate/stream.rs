@@ -1,0 +1,328 @@
+//! The options that describe generated frames.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+
+use ::perf::generator::{AddressRange, Flows, Order, Stream, StreamSpec, Transport, Tunnel};
+use clap::{Args, ValueEnum};
+use dataplane::ids::{MacAddr, Vni};
+use dataplane::wire::vlan::{Marking, Tag, Vid};
+
+use super::devices::{DeviceArgs, EngineName};
+use crate::cli::Failure;
+
+/// Contents of the generated frames.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct StreamArgs {
+    /// Frame size in bytes, excluding FCS and tunnel headers: one size, weighted sizes such as
+    /// 60:7,590:4,1514:1, or imix for that same mix.
+    #[arg(long, value_name = "SIZES", default_value = "64", value_parser = parse_sizes)]
+    size: Sizes,
+    /// The protocol above IP.
+    #[arg(long, value_enum, default_value_t = Protocol::Udp)]
+    protocol: Protocol,
+    /// The first source address.
+    #[arg(long, value_name = "ADDRESS", default_value = "198.18.0.1")]
+    source: IpAddr,
+    /// The first destination address.
+    #[arg(long, value_name = "ADDRESS", default_value = "198.19.0.1")]
+    destination: IpAddr,
+    /// The first source's MAC address. Default: that of the transmit device.
+    #[arg(long, value_name = "MAC")]
+    pub(super) source_mac: Option<MacAddr>,
+    /// The first destination's MAC address. Default: that of the receive device.
+    #[arg(long, value_name = "MAC")]
+    pub(super) destination_mac: Option<MacAddr>,
+    /// Number of sources, at consecutive addresses.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    sources: u32,
+    /// Number of destinations, at consecutive addresses.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    destinations: u32,
+    /// Use one MAC address for all sources and one for all destinations, as behind a router.
+    #[arg(long)]
+    routed: bool,
+    /// The destination port.
+    #[arg(long, value_name = "PORT", default_value_t = 9)]
+    port: u16,
+    /// Number of flows. Flows differ in addresses and source ports. Default: enough for all
+    /// sources, destinations and cores.
+    #[arg(long, value_name = "N")]
+    flows: Option<u32>,
+    /// Flow selection: round-robin, uniform, or zipf with an optional exponent, as in zipf:1.2.
+    #[arg(long, value_name = "ORDER", default_value = "round-robin", value_parser = parse_order)]
+    order: Order,
+    /// Frames per TCP connection, from SYN to FIN. The flow then opens a new connection.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
+    connection: Option<u32>,
+    /// A VLAN tag; repeatable, outermost first.
+    #[arg(long, value_name = "ID", value_parser = parse_vid)]
+    vlan: Vec<Vid>,
+    /// Encapsulate the frames in VXLAN with this VNI.
+    #[arg(long, value_name = "VNI", value_parser = parse_vni, requires_all = ["outer_source", "outer_destination"])]
+    vxlan: Option<Vni>,
+    /// The tunnel's source address.
+    #[arg(long, value_name = "ADDRESS")]
+    outer_source: Option<IpAddr>,
+    /// The tunnel's destination address.
+    #[arg(long, value_name = "ADDRESS")]
+    outer_destination: Option<IpAddr>,
+    /// The outer destination MAC address. Default: that of the receive device.
+    #[arg(long, value_name = "MAC")]
+    outer_destination_mac: Option<MacAddr>,
+    /// The tunnel's UDP destination port.
+    #[arg(long, value_name = "PORT", default_value_t = 4789)]
+    outer_port: u16,
+    /// A VLAN tag of the outer frame.
+    #[arg(long, value_name = "ID", value_parser = parse_vid)]
+    outer_vlan: Vec<Vid>,
+    /// Seed for all random choices.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    seed: u64,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Protocol {
+    /// UDP.
+    Udp,
+    /// TCP: one side of connections.
+    Tcp,
+    /// ICMP or ICMPv6 echo requests.
+    Echo,
+}
+
+/// The most flows. Each takes about 20 bytes of memory.
+const MAX_FLOWS: u32 = 1 << 27;
+
+/// The options of the outer headers.
+const TUNNEL_OPTIONS: [&str; 5] =
+    ["outer_source", "outer_destination", "outer_destination_mac", "outer_port", "outer_vlan"];
+
+impl StreamArgs {
+    pub(in crate::cli) fn build_stream(&self, devices: &DeviceArgs) -> Result<Stream, Failure> {
+        new_stream(self.spec(devices)?, random_run_id())
+    }
+
+    /// Builds the stream with one frame size, in bytes without FCS, in place of `--size`.
+    #[allow(dead_code, reason = "for the RFC 2544 report")]
+    pub(in crate::cli) fn build_sized_stream(
+        &self,
+        devices: &DeviceArgs,
+        size: u16,
+    ) -> Result<Stream, Failure> {
+        new_stream(StreamSpec { sizes: vec![(size, 1.0)], ..self.spec(devices)? }, random_run_id())
+    }
+
+    pub(super) fn spec(&self, devices: &DeviceArgs) -> Result<StreamSpec, Failure> {
+        let given = &devices.given;
+        given.warn_if(self.vxlan.is_none(), &TUNNEL_OPTIONS, "without --vxlan");
+        given.warn_if(matches!(self.protocol, Protocol::Echo), &["port"], "with --protocol echo");
+        let device_macs = devices.macs()?;
+        let tunnel = self.tunnel(devices, device_macs)?;
+        // The inner frames of a tunnel do not have the devices' MAC addresses.
+        let has_devices = tunnel.is_none() && devices.engine != EngineName::Memory;
+        let macs = if has_devices { device_macs } else { DEFAULT_MACS.map(Some) };
+        let next_hop = if has_devices { self.next_hop(devices)? } else { None };
+        Ok(StreamSpec {
+            flows: self.flows(devices, [macs[0], next_hop.or(macs[1])], next_hop.is_some())?,
+            transport: match self.protocol {
+                Protocol::Udp => Transport::Udp,
+                Protocol::Tcp => Transport::Tcp,
+                Protocol::Echo => Transport::Echo,
+            },
+            sizes: self.size.clone(),
+            tags: vlan_tags(&self.vlan),
+            tunnel,
+            seed: self.seed,
+        })
+    }
+
+    /// Resolves the gateway, or else the reflector.
+    fn next_hop(&self, devices: &DeviceArgs) -> Result<Option<MacAddr>, Failure> {
+        let is_on_link = devices.reflector && self.destination_mac.is_none();
+        let target = devices.gateway.or(is_on_link.then_some(self.destination));
+        resolve(devices, self.source, target, &self.vlan)
+    }
+
+    /// `has_next_hop` says that all destinations are behind the second MAC address.
+    fn flows(
+        &self,
+        devices: &DeviceArgs,
+        default_macs: [Option<MacAddr>; 2],
+        has_next_hop: bool,
+    ) -> Result<Flows, Failure> {
+        let host_range = |mac: Option<MacAddr>, address, count, routed| {
+            let unknown = "destination MAC unknown: use --destination-mac, --gateway or --from";
+            let mac = mac.ok_or_else(|| Failure::wrong(unknown))?;
+            Ok::<_, Failure>(AddressRange { mac, address, count, routed })
+        };
+        let source_mac = self.source_mac.or(default_macs[0]);
+        let destination_mac = self.destination_mac.or(default_macs[1]);
+        let is_routed = self.routed || has_next_hop || devices.reflector;
+        let flows = Flows {
+            sources: host_range(source_mac, self.source, self.sources, self.routed)?,
+            destinations: host_range(
+                destination_mac,
+                self.destination,
+                self.destinations,
+                is_routed,
+            )?,
+            port: self.port,
+            count: self.flow_count(devices)?,
+            order: self.order,
+            connection: self.connection,
+        };
+        if u64::from(flows.count) > flows.max_distinct() && flows.sources.count > 0 {
+            let count = flows.max_distinct();
+            eprintln!(
+                "warning: the source ports suffice for {count} flows; others may repeat them"
+            );
+        }
+        Ok(flows)
+    }
+
+    fn flow_count(&self, devices: &DeviceArgs) -> Result<u32, Failure> {
+        let hosts = self.sources.max(self.destinations);
+        let cores = u32::try_from(devices.core_count()).unwrap_or(u32::MAX);
+        let count = self.flows.unwrap_or(hosts.max(cores));
+        if count > MAX_FLOWS {
+            return Err(Failure::wrong(format!("the maximum is {MAX_FLOWS} flows: lower --flows")));
+        }
+        if (1..hosts).contains(&count) {
+            eprintln!(
+                "warning: {count} flows use only {count} of {hosts} addresses: raise --flows"
+            );
+        }
+        Ok(count)
+    }
+
+    fn tunnel(
+        &self,
+        devices: &DeviceArgs,
+        [from, to]: [Option<MacAddr>; 2],
+    ) -> Result<Option<Tunnel>, Failure> {
+        let (Some(vni), Some(source), Some(destination)) =
+            (self.vxlan, self.outer_source, self.outer_destination)
+        else {
+            return Ok(None);
+        };
+        let gateway = resolve(devices, source, devices.gateway, &self.outer_vlan)?;
+        let peer_mac = self.outer_destination_mac.or(gateway).or(to).ok_or_else(|| {
+            Failure::wrong(
+                "outer destination MAC unknown: use --outer-destination-mac, --gateway or --from",
+            )
+        })?;
+        Ok(Some(Tunnel {
+            vni,
+            macs: [from.unwrap_or_default(), peer_mac],
+            addresses: [source, destination],
+            port: self.outer_port,
+            tags: vlan_tags(&self.outer_vlan),
+        }))
+    }
+}
+
+/// The stream that answers `forward`, from a device with the MAC address `device_mac`. `next_hop` is
+/// the router on that side, if there is one.
+pub(super) fn reversed(
+    forward: &Stream,
+    device_mac: MacAddr,
+    next_hop: Option<MacAddr>,
+) -> Result<Stream, Failure> {
+    let mut spec = forward.spec().clone();
+    let Flows { sources, destinations, .. } = &mut spec.flows;
+    std::mem::swap(sources, destinations);
+    match (&mut spec.tunnel, next_hop) {
+        (Some(tunnel), _) => {
+            tunnel.addresses.reverse();
+            tunnel.macs = [device_mac, next_hop.unwrap_or(tunnel.macs[0])];
+        }
+        (None, Some(mac)) => {
+            *sources = AddressRange { mac: device_mac, routed: true, ..*sources };
+            *destinations = AddressRange { mac, routed: true, ..*destinations };
+        }
+        (None, None) => {}
+    }
+    new_stream(spec, forward.run() | REVERSE_RUN)
+}
+
+fn resolve(
+    devices: &DeviceArgs,
+    source: IpAddr,
+    target: Option<IpAddr>,
+    vlans: &[Vid],
+) -> Result<Option<MacAddr>, Failure> {
+    let Some((device, target)) = devices.sender()?.zip(target) else { return Ok(None) };
+    device.resolve([source, target], &vlan_tags(vlans)).map(Some)
+}
+
+fn new_stream(spec: StreamSpec, run: u16) -> Result<Stream, Failure> {
+    Stream::new(spec, run).map_err(|error| Failure::wrong(error.to_string()))
+}
+
+/// The bit in the run ID of the reverse direction.
+const REVERSE_RUN: u16 = 0x8000;
+
+/// An ID that distinguishes this stream's frames from those of other generators. It is neither 0
+/// nor, with [`REVERSE_RUN`], 0xffff, which a checksum does not tell apart.
+fn random_run_id() -> u16 {
+    let [low, high, ..] = RandomState::new().hash_one(()).to_le_bytes();
+    u16::from_le_bytes([low, high]) % (REVERSE_RUN - 2) + 1
+}
+
+/// Locally administered MAC addresses for a source and a destination that have no device.
+const DEFAULT_MACS: [MacAddr; 2] = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 1, 0, 1])];
+
+fn vlan_tags(vlans: &[Vid]) -> Vec<Tag> {
+    vlans.iter().map(|vid| Tag::new(*vid, Marking::NONE)).collect()
+}
+
+fn parse_vid(text: &str) -> Result<Vid, &'static str> {
+    text.parse().ok().and_then(Vid::new).ok_or("expected a number from 1 to 4094")
+}
+
+fn parse_vni(text: &str) -> Result<Vni, &'static str> {
+    text.parse().ok().and_then(Vni::new).ok_or("expected a number from 1 to 16777215")
+}
+
+type Sizes = Vec<(u16, f64)>;
+
+/// The simple IMIX: seven small frames, four medium ones and a large one.
+const IMIX: &str = "60:7,590:4,1514:1";
+
+fn parse_sizes(text: &str) -> Result<Sizes, &'static str> {
+    let text = if text == "imix" { IMIX } else { text };
+    let parse_size = |part: &str| {
+        let (size, weight) = part.split_once(':').unwrap_or((part, "1"));
+        Some((
+            size.parse().ok()?,
+            weight.parse().ok().filter(|weight| (0.0..f64::INFINITY).contains(weight))?,
+        ))
+    };
+    let sizes: Option<_> = text.split(',').map(parse_size).collect();
+    sizes.ok_or("expected sizes such as 64 or 60:7,590:4,1514:1")
+}
+
+fn parse_order(text: &str) -> Result<Order, &'static str> {
+    let order = match text {
+        "round-robin" => Some(Order::RoundRobin),
+        "uniform" => Some(Order::Uniform),
+        "zipf" => Some(Order::Zipf(1.0)),
+        _ => text.strip_prefix("zipf:").and_then(|exponent| exponent.parse().ok()).map(Order::Zipf),
+    };
+    order.ok_or("expected round-robin, uniform, zipf or zipf:1.2")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_and_order_arguments_are_parsed() {
+        assert_eq!(parse_sizes("67"), Ok(vec![(67, 1.0)]));
+        assert_eq!(parse_sizes("imix").unwrap().len(), 3);
+        assert!(["67:-1", "", "70000"].iter().all(|text| parse_sizes(text).is_err()));
+        assert_eq!(parse_order("zipf:1.2"), Ok(Order::Zipf(1.2)));
+        assert!(parse_order("random").is_err());
+    }
+}

@@ -1,0 +1,258 @@
+//! One device of the generator: its XDP program, its sockets and its drop counters.
+//!
+//! All that changes the device belongs to a file descriptor, so the kernel undoes it when the
+//! process ends.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dataplane::counters::PortCounters;
+use dataplane::drops;
+use dataplane::ids::PortId;
+use dataplane::port::af_packet::socket::{self, Frames, Promiscuity};
+use dataplane::port::af_xdp::{self, AfXdp, ClaimError, Meter, Peer, Queue, Settings, Umem};
+use dataplane::port::{Port, af_packet};
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::Netns;
+use netdev::xdp::{self, Selection, Selector};
+use netdev::{ethtool, sysfs};
+
+use super::devices::{DeviceError, DeviceRef, SendBackend};
+use super::worker::CorePort;
+
+/// The receive buffers of all queues together, and the range for one queue.
+const RX_BUFFERS: u32 = 32_768;
+const QUEUE_BUFFERS: (u32, u32) = (256, 4096);
+
+/// How long to retry binding an AF_XDP socket while the device queue is still bound to a closed
+/// one: before giving up, and before using a packet socket instead.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a device is used for.
+#[derive(Clone, Copy)]
+pub(super) struct Role<'a> {
+    pub(super) device: DeviceRef<'a>,
+    /// The direction that it sends, and how.
+    pub(super) sends: Option<(usize, SendBackend)>,
+    /// The direction that it receives, and that direction's frames.
+    pub(super) receives: Option<(usize, Selection<'a>)>,
+    /// Whether to use packet sockets if another program has the XDP hook or a queue.
+    pub(super) may_share: bool,
+}
+
+/// An open device.
+#[derive(Debug)]
+pub(super) struct Card {
+    pub(super) netns: Netns,
+    pub(super) link: Link,
+    pub(super) sends: Option<usize>,
+    pub(super) receives: Option<usize>,
+    pub(super) selector: Option<Selector>,
+    /// Why packet sockets are used in place of AF_XDP.
+    pub(super) fallback: Option<String>,
+    /// The queues that the selector redirects.
+    rx_queues: u32,
+    meters: Vec<Arc<Meter>>,
+    counters: Vec<Arc<PortCounters>>,
+    _promiscuity: Option<Promiscuity>,
+}
+
+/// A port of a card, and the core that uses it.
+pub(super) struct AssignedPort {
+    pub(super) core: usize,
+    pub(super) sends: bool,
+    pub(super) port: CorePort,
+}
+
+/// A card's frame counters since an arbitrary time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CardCounters {
+    /// Frames that the card dropped after a socket had accepted them.
+    pub(super) unsent: u64,
+    /// Frames that arrived, and that the card, the kernel or the port dropped.
+    pub(super) missed: u64,
+    /// Frames that were left to the host.
+    pub(super) passed: u64,
+}
+
+impl Card {
+    /// Attaches the XDP program of a receiving device. Call it in the device's namespace.
+    pub(super) fn attach(role: &Role<'_>) -> Result<Self, DeviceError> {
+        let link = find_link(role.device.device)?;
+        let attached = role.receives.map(|(_, frames)| Selector::attach(link.index, frames));
+        let (selector, fallback) = match attached.transpose() {
+            Err(error @ xdp::Error::Occupied { .. }) if role.may_share => {
+                (None, Some(error.to_string()))
+            }
+            result => (result.map_err(ClaimError::from)?, None),
+        };
+        // Some drivers add queues for an XDP program, so they are counted now.
+        let rx_queues = if selector.is_some() { receive_queues(&link.name)? } else { 0 };
+        Ok(Self {
+            netns: Netns::open(role.device.netns.path())?,
+            sends: role.sends.map(|(direction, _)| direction),
+            receives: role.receives.map(|(direction, _)| direction),
+            _promiscuity: role.receives.map(|_| Promiscuity::request(link.index)).transpose()?,
+            link,
+            selector,
+            fallback,
+            rx_queues,
+            meters: Vec::new(),
+            counters: Vec::new(),
+        })
+    }
+
+    /// The most buffers that one of `cores` cores gives to the card's fill rings.
+    pub(super) fn rx_buffers_per_core(&self, cores: usize) -> usize {
+        (self.rx_queues as usize).div_ceil(cores) * self.buffers_per_queue() as usize
+    }
+
+    /// Opens the sockets. Core `c` sends on queue `c`, and polls every `cores`th queue from `c` on.
+    /// Call it in the device's namespace.
+    pub(super) fn open_ports(
+        &mut self,
+        role: &Role<'_>,
+        umem: &Umem,
+        cores: usize,
+    ) -> Result<Vec<AssignedPort>, DeviceError> {
+        let uses_xdp = matches!(role.sends, Some((_, SendBackend::AfXdp)));
+        let mut ports = match self.open_xdp_ports(role, umem, (cores, uses_xdp)) {
+            Err(DeviceError::Socket(error)) if error.is_busy() && role.may_share => {
+                self.selector = None;
+                let reason = format!("another AF_XDP socket uses {}", self.link.name);
+                self.fallback = Some(reason);
+                Vec::new()
+            }
+            result => result?,
+        };
+        if self.sends.is_some() && !ports.iter().any(|port| port.sends) {
+            for core in 0..cores {
+                let port = self.core_port(self.open_packet_port(Frames::Nothing)?, false);
+                ports.push(AssignedPort { core, sends: true, port });
+            }
+        }
+        if self.receives.is_some() && self.selector.is_none() {
+            let port = self.core_port(self.open_packet_port(Frames::All)?, true);
+            ports.push(AssignedPort { core: 0, sends: false, port });
+        }
+        Ok(ports)
+    }
+
+    /// Reads the counters. Those of a device that is gone are zero.
+    pub(super) fn counters(&self) -> CardCounters {
+        let (unsent, overruns) = self.driver_drops().unwrap_or_default();
+        let program = self.selector.as_ref().and_then(|selector| selector.counters().ok());
+        let program = program.unwrap_or_default();
+        let port_drops = |reason| -> u64 {
+            self.counters.iter().map(|counters| counters.drops.of(reason).read()).sum()
+        };
+        // An AF_XDP port's own count of full rings lags behind the kernel's.
+        let socket_drops = match self.selector {
+            Some(_) => self.meters.iter().map(|meter| meter.read().lost()).sum(),
+            None => port_drops(drops::QUEUE_FULL),
+        };
+        let missed = overruns + program.unserved + socket_drops + port_drops(drops::NO_MEMORY);
+        CardCounters { unsent, missed, passed: program.passed }
+    }
+
+    /// The frames that the driver dropped on sending and on receiving. `None` for a veth, whose
+    /// transmit drops are those of its peer's receive queue.
+    fn driver_drops(&self) -> Option<(u64, u64)> {
+        if self.is_veth() {
+            return None;
+        }
+        let read = || {
+            let mut netlink = Netlink::open().ok()?;
+            let unsent = netlink.transmit_drops(&self.link.name).ok()?;
+            Some((unsent, netlink.receive_overruns(self.link.index).ok()?))
+        };
+        self.netns.run(read).ok()?
+    }
+
+    fn open_xdp_ports(
+        &mut self,
+        role: &Role<'_>,
+        umem: &Umem,
+        (cores, sends): (usize, bool),
+    ) -> Result<Vec<AssignedPort>, DeviceError> {
+        let tx_queues = if sends { u32::try_from(cores).unwrap_or(u32::MAX) } else { 0 };
+        let timeout = if role.may_share { FALLBACK_TIMEOUT } else { BUSY_TIMEOUT };
+        let mut ports = Vec::new();
+        for number in 0..tx_queues.max(self.rx_queues) {
+            let receives = number < self.rx_queues;
+            let socket = retry_while_busy(timeout, || self.open_socket(umem, number, receives))?;
+            if let Some(selector) = self.selector.as_mut().filter(|_| receives) {
+                selector.insert_socket(number, socket.socket()).map_err(ClaimError::from)?;
+                self.meters.push(Arc::clone(socket.meter()));
+            }
+            let port = self.core_port(Box::new(socket.busy_polled()), receives);
+            ports.push(AssignedPort {
+                core: number as usize % cores,
+                sends: number < tx_queues,
+                port,
+            });
+        }
+        Ok(ports)
+    }
+
+    fn open_socket(
+        &self,
+        umem: &Umem,
+        number: u32,
+        receives: bool,
+    ) -> Result<AfXdp, af_xdp::Error> {
+        let queue = Queue { device: self.link.index, number };
+        let frames = if receives { self.buffers_per_queue() } else { 1 };
+        let peer = if self.is_veth() { Peer::Veth } else { Peer::Wire };
+        AfXdp::open(umem, Settings { port: PortId(0), queue, frames, peer })
+    }
+
+    fn open_packet_port(&self, frames: Frames) -> Result<Box<dyn Port>, DeviceError> {
+        let options = socket::Options { frames, ..socket::Options::default() };
+        let socket = socket::open(self.link.index, &options)?.remove(0);
+        Ok(Box::new(af_packet::Queue::new(PortId(0), socket)))
+    }
+
+    fn core_port(&mut self, port: Box<dyn Port>, receives: bool) -> CorePort {
+        let counters = Arc::<PortCounters>::default();
+        self.counters.push(Arc::clone(&counters));
+        CorePort { port, receives: self.receives.filter(|_| receives), counters }
+    }
+
+    fn buffers_per_queue(&self) -> u32 {
+        (RX_BUFFERS / self.rx_queues.max(1)).clamp(QUEUE_BUFFERS.0, QUEUE_BUFFERS.1)
+    }
+
+    fn is_veth(&self) -> bool {
+        self.link.kind.as_deref() == Some("veth")
+    }
+}
+
+/// Looks a device up in the calling thread's namespace.
+pub(super) fn find_link(name: &str) -> Result<Link, DeviceError> {
+    Ok(Netlink::open()?.link(name)?.ok_or_else(|| ClaimError::NoDevice(name.to_owned()))?)
+}
+
+fn receive_queues(name: &str) -> Result<u32, ClaimError> {
+    let from_sysfs = || sysfs::receive_queues(name).unwrap_or(1);
+    Ok(ethtool::queues(name)?.map_or_else(from_sysfs, |queues| queues.receive).max(1))
+}
+
+/// Retries `open` while the device queue is busy. The kernel releases a closed AF_XDP socket's
+/// queue asynchronously (`xp_put_pool`), so the previous run's socket may still be bound.
+fn retry_while_busy(
+    timeout: Duration,
+    open: impl Fn() -> Result<AfXdp, af_xdp::Error>,
+) -> Result<AfXdp, af_xdp::Error> {
+    let started = Instant::now();
+    loop {
+        match open() {
+            Err(error) if error.is_busy() && started.elapsed() < timeout => {
+                thread::sleep(Duration::from_millis(20));
+            }
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Makes the generator's addresses reachable: resolves gateways, answers ARP and neighbour
+//! solicitations, and sends learning frames.
+//!
+//! It uses packet sockets, so the host still gets these frames, and a thread of its own, so that a
+//! router gets answers between trials.
+
+use std::net::IpAddr;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use dataplane::counters::PortCounters;
+use dataplane::ids::{MacAddr, PortId};
+use dataplane::memory::{Arena, Geometry, Packet, Pool};
+use dataplane::port::Port;
+use dataplane::port::af_packet::{Queue, socket};
+use dataplane::time::Nanos;
+use dataplane::wire::vlan::Tag;
+
+use super::card::find_link;
+use super::devices::{DeviceError, DeviceRef, wait_until_readable};
+use super::discovery::{self, Host, Message};
+use super::flows::AddressRange;
+use super::sender::BATCH_SIZE;
+use super::setup::SetupError;
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
+
+/// How often, and at which interval, a request is sent.
+const RESOLVE_ATTEMPTS: usize = 10;
+const RESOLVE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often learning frames are repeated: a tenth of the default ageing time (IEEE 802.1Q, 8.8.3).
+const LEARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The pause after each batch of learning frames or probes, which a device may handle in software.
+pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
+
+/// A packet socket for ARP and neighbour discovery on one device.
+pub(super) struct NeighborSocket {
+    port: Queue,
+    pool: Pool,
+    mac: MacAddr,
+}
+
+/// The MAC addresses that a switch must learn at a device.
+#[derive(Clone, Debug)]
+pub(super) struct Learning {
+    pub(super) hosts: AddressRange,
+    /// The destination of the learning frames.
+    pub(super) peer: MacAddr,
+    pub(super) tags: Vec<Tag>,
+}
+
+/// A thread that serves one device. Dropping it ends the thread.
+pub(super) struct Responder {
+    stop: Cancel,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Asks for the MAC address of `target` on a device, on behalf of the address `source`.
+pub fn resolve(
+    device: DeviceRef<'_>,
+    [source, target]: [IpAddr; 2],
+    tags: &[Tag],
+) -> Result<MacAddr, SetupError> {
+    let mut socket = NeighborSocket::open(device)?;
+    let request = discovery::request(Host { mac: socket.mac, address: source }, target, tags);
+    let request = request.ok_or(SetupError::Families(source, target))?;
+    for _ in 0..RESOLVE_ATTEMPTS {
+        socket.send(&request);
+        if let Some(mac) = socket.wait_for_reply(target) {
+            return Ok(mac);
+        }
+    }
+    Err(SetupError::Unresolved { address: target, device: device.device.to_owned() })
+}
+
+impl NeighborSocket {
+    pub(super) fn open(DeviceRef { netns, device }: DeviceRef<'_>) -> Result<Self, DeviceError> {
+        let pool = Arena::create(Geometry { owners: 1, small: 16, runs: 8 })?.remove(0);
+        netns.run(|| {
+            let link = find_link(device)?;
+            let port = Queue::new(PortId(0), socket::open_for_neighbors(link.index)?);
+            Ok(Self { port, pool, mac: link.mac })
+        })?
+    }
+
+    /// Sends a learning frame for each MAC address. Calls `pause` between batches, and stops if
+    /// that returns false.
+    pub(super) fn announce(
+        &mut self,
+        learning: &Learning,
+        mut pause: impl FnMut(&mut Self) -> bool,
+    ) {
+        let Learning { hosts, peer, tags } = learning;
+        for number in 0..hosts.mac_count() {
+            self.send(&discovery::learning_frame([hosts.mac(number), *peer], tags));
+            if (number as usize + 1).is_multiple_of(BATCH_SIZE) && !pause(self) {
+                return;
+            }
+        }
+    }
+
+    fn wait_for_reply(&mut self, target: IpAddr) -> Option<MacAddr> {
+        let deadline = Instant::now() + RESOLVE_INTERVAL;
+        while let Some(timeout) = deadline.checked_duration_since(Instant::now()) {
+            for (message, _) in self.receive(timeout) {
+                if let Message::Reply(host) = message
+                    && host.address == target
+                {
+                    return Some(host.mac);
+                }
+            }
+        }
+        None
+    }
+
+    /// Waits for requests, and answers those for `addresses` with the device's MAC address.
+    fn answer(&mut self, addresses: Option<&AddressRange>, timeout: Duration) {
+        for (message, tags) in self.receive(timeout) {
+            if let Message::Request { sender, target } = message
+                && addresses.is_some_and(|range| range.has_address(target))
+                && let Some(reply) =
+                    discovery::reply(Host { mac: self.mac, address: target }, sender, &tags)
+            {
+                self.send(&reply);
+            }
+        }
+    }
+
+    /// A frame that the device refuses is dropped.
+    fn send(&mut self, frame: &[u8]) {
+        let mut batch = Vec::from_iter(Packet::holding(&mut self.pool, PortId(0), frame));
+        self.port.transmit(&mut self.pool, &mut batch);
+    }
+
+    fn receive(&mut self, timeout: Duration) -> Vec<(Message, Vec<Tag>)> {
+        wait_until_readable(self.port.readiness(), timeout);
+        let mut batch = Vec::new();
+        self.port.receive(
+            &mut self.pool,
+            &mut batch,
+            8,
+            Nanos::default(),
+            &PortCounters::default(),
+        );
+        let parse = |packet: Packet| {
+            let message = Message::parse(packet.data());
+            let tags = discovery::tags_of(packet.data());
+            self.pool.give(packet.into_frame());
+            Some((message?, tags))
+        };
+        batch.into_iter().filter_map(parse).collect()
+    }
+}
+
+impl Responder {
+    /// Answers requests for `addresses`, and repeats the learning frames.
+    pub(super) fn start(
+        mut socket: NeighborSocket,
+        addresses: Option<AddressRange>,
+        learning: Option<Learning>,
+    ) -> Self {
+        let stop = Cancel::new();
+        let stopped = stop.clone();
+        let serve = move || {
+            let answer_for = |socket: &mut NeighborSocket, timeout| {
+                socket.answer(addresses.as_ref(), timeout);
+                !stopped.is_cancelled()
+            };
+            let mut last_learning = Instant::now();
+            while answer_for(&mut socket, CANCEL_POLL_INTERVAL) {
+                if let Some(learning) = &learning
+                    && last_learning.elapsed() >= LEARNING_INTERVAL
+                {
+                    socket.announce(learning, |socket| answer_for(socket, BATCH_PAUSE));
+                    last_learning = Instant::now();
+                }
+            }
+        };
+        Self { stop, thread: Some(thread::spawn(serve)) }
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        // This fails only if the thread has panicked, which it has reported.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
