@@ -13,7 +13,7 @@ use super::neighbors::Responder;
 use super::outcome::{DeviceCounts, Outcome};
 use super::pace::to_duration;
 use super::reflector;
-use super::setup::{Attached, Setup, SetupError};
+use super::setup::{Attached, Setup, SetupError, SetupWarning};
 use super::stream::Share;
 use super::tester::{Amount, Plan, Run, Source, Tester, Timeouts};
 use crate::cancel::Cancel;
@@ -45,6 +45,7 @@ pub struct Bench {
     ports: BenchPorts,
     timeouts: Timeouts,
     has_reflector: bool,
+    warnings: Vec<SetupWarning>,
 }
 
 enum BenchPorts {
@@ -56,9 +57,9 @@ impl Bench {
     /// Opens the devices of `setup`, and takes only the generator's own frames from them.
     pub fn open(setup: Setup<'_>, source: Source, cancel: &Cancel) -> Result<Self, SetupError> {
         let has_reflector = setup.has_reflector;
-        let Attached { tester, devices, responders } = setup.open(source, cancel)?;
+        let Attached { tester, devices, responders, warnings } = setup.open(source, cancel)?;
         let ports = BenchPorts::Devices { devices: Box::new(devices), _responders: responders };
-        let mut bench = Self { has_reflector, ..Self::new(tester, ports) };
+        let mut bench = Self { has_reflector, warnings, ..Self::new(tester, ports) };
         if has_reflector && !reflector::open_session(&mut bench.tester) {
             return Err(SetupError::NoReflector);
         }
@@ -87,13 +88,18 @@ impl Bench {
     }
 
     fn new(tester: Tester, ports: BenchPorts) -> Self {
-        Self { tester, ports, timeouts: Timeouts::default(), has_reflector: false }
+        Self {
+            tester,
+            ports,
+            timeouts: Timeouts::default(),
+            has_reflector: false,
+            warnings: Vec::new(),
+        }
     }
 
-    /// Why devices are used through packet sockets instead of AF_XDP.
-    pub fn fallbacks(&self) -> impl Iterator<Item = &str> {
-        let cards = self.devices().into_iter().flat_map(|devices| &devices.cards);
-        cards.filter_map(|card| card.fallback.as_deref())
+    /// What [`Bench::open`] has found that may distort the results.
+    pub fn warnings(&self) -> &[SetupWarning] {
+        &self.warnings
     }
 
     /// Shows the rates until the result is dropped, if standard error is a terminal. The display's

@@ -30,6 +30,9 @@ const QUEUE_BUFFERS: (u32, u32) = (256, 4096);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The name of the generator's XDP program.
+const PROGRAM_NAME: &str = "heddle_gen";
+
 /// What a device is used for.
 #[derive(Clone, Copy)]
 pub(super) struct Role<'a> {
@@ -38,7 +41,7 @@ pub(super) struct Role<'a> {
     pub(super) sends: Option<(usize, SendBackend)>,
     /// The direction that it receives, and that direction's frames.
     pub(super) receives: Option<(usize, Selection<'a>)>,
-    /// Whether to use packet sockets if another program has the XDP hook or a queue.
+    /// Whether to use packet sockets if another generator has the XDP hook, or a socket a queue.
     pub(super) may_share: bool,
 }
 
@@ -83,8 +86,9 @@ impl Card {
         let link = find_link(role.device.device)?;
         let attached = role.receives.map(|(_, frames)| Selector::attach(link.index, frames));
         let (selector, fallback) = match attached.transpose() {
-            Err(error @ xdp::Error::Occupied { .. }) if role.may_share => {
-                (None, Some(error.to_string()))
+            // Any other program might take the frames before a packet socket gets them.
+            Err(xdp::Error::Occupied { name, .. }) if role.may_share && name == PROGRAM_NAME => {
+                (None, Some(format!("another generator receives on {}", link.name)))
             }
             result => (result.map_err(ClaimError::from)?, None),
         };
@@ -157,10 +161,10 @@ impl Card {
         CardCounters { unsent, missed, passed: program.passed }
     }
 
-    /// The frames that the driver dropped on sending and on receiving. `None` for a veth, whose
-    /// transmit drops are those of its peer's receive queue.
+    /// The frames that the driver dropped on sending and on receiving. `None` for a virtual device
+    /// such as a veth or a TAP, whose transmit drops are those of its peer's receive queue.
     fn driver_drops(&self) -> Option<(u64, u64)> {
-        if self.is_veth() {
+        if self.link.kind.is_some() {
             return None;
         }
         let read = || {
@@ -205,7 +209,7 @@ impl Card {
     ) -> Result<AfXdp, af_xdp::Error> {
         let queue = Queue { device: self.link.index, number };
         let frames = if receives { self.buffers_per_queue() } else { 1 };
-        let peer = if self.is_veth() { Peer::Veth } else { Peer::Wire };
+        let peer = if self.link.kind.as_deref() == Some("veth") { Peer::Veth } else { Peer::Wire };
         AfXdp::open(umem, Settings { port: PortId(0), queue, frames, peer })
     }
 
@@ -223,10 +227,6 @@ impl Card {
 
     fn buffers_per_queue(&self) -> u32 {
         (RX_BUFFERS / self.rx_queues.max(1)).clamp(QUEUE_BUFFERS.0, QUEUE_BUFFERS.1)
-    }
-
-    fn is_veth(&self) -> bool {
-        self.link.kind.as_deref() == Some("veth")
     }
 }
 

@@ -3,8 +3,6 @@
 //! A fingerprint leaves out what a switch or a router changes: MAC addresses, VLAN tags, padding,
 //! traffic class, flow label, hop limit and checksums.
 
-use std::sync::Arc;
-
 use dataplane::wire::{ethernet, ipv4, ipv6, protocol};
 use foldhash::{HashMap, HashSet};
 
@@ -34,7 +32,7 @@ pub(super) struct Fingerprints {
 /// Counts how many frames of each class have been sent and have not arrived.
 #[derive(Debug)]
 pub(super) struct Outstanding {
-    fingerprints: Arc<Fingerprints>,
+    fingerprints: Fingerprints,
     counts: Vec<u64>,
     /// The index in the capture of the next frame to be sent.
     next: usize,
@@ -60,15 +58,15 @@ impl Fingerprints {
         }
         all
     }
-
-    pub(super) fn keys(&self) -> Vec<u64> {
-        self.classes.keys().copied().collect()
-    }
 }
 
 impl Outstanding {
-    pub(super) fn new(fingerprints: Arc<Fingerprints>) -> Self {
+    pub(super) fn new(fingerprints: Fingerprints) -> Self {
         Self { counts: vec![0; fingerprints.classes.len()], fingerprints, next: 0 }
+    }
+
+    pub(super) fn keys(&self) -> Vec<u64> {
+        self.fingerprints.classes.keys().copied().collect()
     }
 
     pub(super) fn reset(&mut self) {
@@ -176,7 +174,7 @@ mod tests {
     fn frames_count_as_often_as_they_were_sent() {
         let [short, long, other] = [&[1][..], &[2; 257], &[3]].map(|payload| frame(&[], payload));
         let capture = [&short[..], &long, &short];
-        let mut outstanding = Outstanding::new(Arc::new(Fingerprints::of(capture.into_iter())));
+        let mut outstanding = Outstanding::new(Fingerprints::of(capture.into_iter()));
         outstanding.add_sent(2);
         let mut damaged = long.clone();
         damaged[257] ^= 1;

@@ -53,7 +53,7 @@ pub use live::LiveRates;
 pub use neighbors::resolve;
 pub use outcome::Outcome;
 pub use pace::Rate;
-pub use setup::{Setup, SetupError};
+pub use setup::{Setup, SetupError, SetupWarning};
 pub use sink::Arrivals;
 pub use stream::{Stream, StreamSpec};
 pub use summary::PERCENTILES;

@@ -54,6 +54,8 @@ pub struct Reflector {
 struct Sessions {
     mac: MacAddr,
     all: VecDeque<Session>,
+    /// The frames of all sessions, without control frames.
+    counted: u64,
     /// Frames that were counted and could not be returned.
     refused: u64,
 }
@@ -85,19 +87,22 @@ impl Reflector {
         let (devices, mut cores) = devices::open_cores(&[role], 1)?;
         wait_for_link(&devices.cards[0], cancel)?;
         let (io, transmit_ports) = cores.remove(0);
-        let sessions =
-            Sessions { mac: devices.cards[0].link.mac, all: VecDeque::new(), refused: 0 };
+        let sessions = Sessions {
+            mac: devices.cards[0].link.mac,
+            all: VecDeque::new(),
+            counted: 0,
+            refused: 0,
+        };
         Ok(Self { io, transmit_port: transmit_ports[0], devices, sessions })
     }
 
     /// Reflects until it is cancelled, and returns the number of frames.
     pub fn run(mut self, cancel: &Cancel) -> u64 {
         let mut batch = Vec::with_capacity(BATCH_SIZE);
-        let (mut total, mut last_frame) = (0, None::<Instant>);
+        let mut last_frame = None::<Instant>;
         while !cancel.is_cancelled() {
             let ports = 0..self.io.ports.len();
-            let count: u64 = ports.map(|port| self.reflect_batch(port, &mut batch)).sum();
-            total += count;
+            let count: usize = ports.map(|port| self.reflect_batch(port, &mut batch)).sum();
             let pending = self.io.ports[self.transmit_port].port.retry_transmit(&mut self.io.pool);
             if count > 0 || pending > 0 {
                 last_frame = Some(Instant::now());
@@ -106,10 +111,11 @@ impl Reflector {
                 wait_until_readable(sockets, CANCEL_POLL_INTERVAL);
             }
         }
-        total
+        self.sessions.counted.saturating_sub(self.sessions.refused)
     }
 
-    fn reflect_batch(&mut self, port: usize, batch: &mut Vec<Packet>) -> u64 {
+    /// Returns the number of frames that got an answer.
+    fn reflect_batch(&mut self, port: usize, batch: &mut Vec<Packet>) -> usize {
         let Self { io: CoreIo { pool, ports, .. }, devices, sessions, .. } = self;
         let CorePort { port, counters, .. } = &mut ports[port];
         port.receive(pool, batch, BATCH_SIZE, Nanos::default(), counters);
@@ -117,13 +123,13 @@ impl Reflector {
         for packet in batch.extract_if(.., |packet| !sessions.reflect(packet.data_mut(), card)) {
             pool.give(packet.into_frame());
         }
-        let count = batch.len() as u64;
+        let count = batch.len();
         if count == 0 {
             return 0;
         }
         let refused = ports[self.transmit_port].port.transmit(pool, batch);
         sessions.refused += refused.full + refused.failed;
-        count - refused.full - refused.failed
+        count
     }
 }
 
@@ -140,10 +146,17 @@ impl Sessions {
             return false;
         }
         let is_answered = match Control::of(&stamp).filter(|_| stamp.verifies()) {
-            None => self.find(stamp.run.get()).map(|session| session.count(&stamp)).is_some(),
+            None => self.count(&stamp).is_some(),
             Some(control) => self.answer(control, frame, (&stamp, &layers), card).is_some(),
         };
         is_answered && swap_addresses(frame, &layers).is_some()
+    }
+
+    #[inline]
+    fn count(&mut self, stamp: &Stamp) -> Option<()> {
+        self.find(stamp.run.get())?.count(stamp);
+        self.counted += 1;
+        Some(())
     }
 
     #[cold]

@@ -2,7 +2,6 @@
 
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::cpu;
@@ -100,7 +99,7 @@ impl Replay {
         }
     }
 
-    /// The number of frames in all loops.
+    /// The number of frames in all loops. It saturates.
     pub fn frame_count(&self) -> u64 {
         self.loops.saturating_mul(self.frames.len() as u64)
     }
@@ -116,8 +115,8 @@ impl Replay {
         total as f64 / self.frames.len() as f64
     }
 
-    pub(super) fn fingerprints(&self) -> Arc<Fingerprints> {
-        Arc::new(Fingerprints::of(self.frames()))
+    pub(super) fn fingerprints(&self) -> Fingerprints {
+        Fingerprints::of(self.frames())
     }
 
     /// Whether any frame is addressed to `mac`.

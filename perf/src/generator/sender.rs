@@ -243,7 +243,8 @@ impl Lane {
         let planned = plan.frame_count().map(|count| self.share.of(count));
         let Source::Replay(replay) = &mut self.source else { return planned };
         replay.rewind();
-        planned.map(|count| count.min(replay.frame_count()))
+        // An endless replay has no number of frames to fall short of.
+        planned.map(|count| count.min(replay.frame_count())).filter(|count| *count < u64::MAX)
     }
 
     fn max_gso_segments(&self) -> u64 {

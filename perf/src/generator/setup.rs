@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
+use derive_more::Display;
 use netdev::sysfs;
 use netdev::xdp::Selection;
 use thiserror::Error;
@@ -15,6 +16,7 @@ use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
 use super::flows::AddressRange;
 use super::neighbors::{BATCH_PAUSE, Learning, NeighborSocket, Responder};
 use super::sender::BATCH_SIZE;
+use super::sink::Sink;
 use super::stamp::{Control, Signature};
 use super::stream::{Share, Stream};
 use super::tester::{Source, Tester};
@@ -90,11 +92,33 @@ pub enum SetupError {
     Cancelled,
 }
 
+/// A finding during the set-up that may distort the results.
+#[derive(Clone, PartialEq, Eq, Debug, Display)]
+#[non_exhaustive]
+pub enum SetupWarning {
+    /// AF_XDP cannot be used, for this reason.
+    #[display(
+        "{_0}; using packet sockets, which are slower and do not keep received frames from the host"
+    )]
+    PacketSockets(String),
+    /// A router forwards the frames of only the first of several destination MAC addresses.
+    #[display(
+        "the destination MAC address is a router's, but each destination has another: add --routed"
+    )]
+    MacRangeAtRouter,
+    /// The reverse stream has a router's MAC address as its source.
+    #[display(
+        "the destination MAC address is a router's: the reverse direction needs --return-gateway"
+    )]
+    NoReturnGateway,
+}
+
 /// A tester with its devices.
 pub(super) struct Attached {
     pub(super) tester: Tester,
     pub(super) devices: OpenDevices,
     pub(super) responders: Vec<Responder>,
+    pub(super) warnings: Vec<SetupWarning>,
 }
 
 /// The hosts that the generator stands for at a receiving device.
@@ -124,22 +148,24 @@ impl<'a> Setup<'a> {
     pub(super) fn open(mut self, source: Source, cancel: &Cancel) -> Result<Attached, SetupError> {
         let reverse = self.reverse.take().map(|stream| Source::Stream(Box::new(stream)));
         let sources = Vec::from_iter([source].into_iter().chain(reverse));
-        let keys = Vec::from_iter(sources.iter().map(fingerprint_keys));
+        let sinks = Vec::from_iter(sources.iter().map(Source::sink));
+        let keys = Vec::from_iter(sinks.iter().map(Sink::fingerprint_keys));
         let selections = Vec::from_iter(sources.iter().zip(&keys).map(selection));
         let roles = self.roles(&selections)?;
         self.check_cores(&roles)?;
         let receivers = roles.iter().filter_map(|role| self.receivers(role, &sources).transpose());
         let receivers = receivers.collect::<Result<Vec<_>, _>>()?;
-        let sinks = sources.iter().map(Source::sink).collect();
         let lanes = sources.into_iter().map(|source| self.split(source));
         let lanes = lanes.collect::<Result<_, _>>()?;
         let (devices, workers) = devices::open_workers(&roles, lanes)?;
         let mut tester = Tester::with_workers(workers, self.more_cores, sinks);
         tester.receive();
         devices.cards.iter().try_for_each(|card| wait_for_link(card, cancel))?;
-        let responders = receivers.into_iter().map(|hosts| hosts.prepare(&mut tester, cancel));
-        let responders = responders.collect::<Result<_, _>>()?;
-        Ok(Attached { tester, devices, responders })
+        let fallbacks = devices.cards.iter().filter_map(|card| card.fallback.clone());
+        let warnings = fallbacks.map(SetupWarning::PacketSockets).collect();
+        let mut attached = Attached { tester, devices, responders: Vec::new(), warnings };
+        receivers.into_iter().try_for_each(|hosts| hosts.prepare(&mut attached, cancel))?;
+        Ok(attached)
     }
 
     /// `selections` has the frames of each direction.
@@ -210,14 +236,20 @@ impl<'a> Setup<'a> {
 
 impl Receivers<'_> {
     /// Lets the device under test resolve and learn the hosts, and keeps them reachable.
-    fn prepare(self, tester: &mut Tester, cancel: &Cancel) -> Result<Responder, SetupError> {
+    fn prepare(self, attached: &mut Attached, cancel: &Cancel) -> Result<(), SetupError> {
         let Self { device, direction, addresses, mut learning } = self;
         let card_mac = device.mac()?;
-        if learning.as_ref().is_some_and(|learning| learning.hosts.mac != card_mac) {
+        if let Some(Learning { hosts, .. }) = learning
+            && hosts.mac != card_mac
+        {
             // The frames are addressed to a router, unless they arrive with that address.
             let _responder = Responder::start(NeighborSocket::open(device)?, addresses, None);
-            let arrived_mac = probe(tester, direction, cancel);
-            learning = learning.filter(|all| arrived_mac.is_some_and(|mac| all.hosts.has_mac(mac)));
+            let arrived_mac = probe(&mut attached.tester, direction, cancel);
+            let is_switched = arrived_mac.map(|mac| hosts.has_mac(mac));
+            learning = learning.filter(|_| is_switched == Some(true));
+            if is_switched == Some(false) {
+                attached.check_router(&hosts);
+            }
         }
         let mut socket = NeighborSocket::open(device)?;
         if let Some(learning) = &learning {
@@ -227,7 +259,21 @@ impl Receivers<'_> {
             });
             thread::sleep(LEARNING_DELAY);
         }
-        Ok(Responder::start(socket, addresses, learning))
+        attached.responders.push(Responder::start(socket, addresses, learning));
+        Ok(())
+    }
+}
+
+impl Attached {
+    /// Warns of options that do not suit a router with the first MAC address of `destinations`.
+    fn check_router(&mut self, destinations: &AddressRange) {
+        if destinations.mac_count() > 1 {
+            self.warnings.push(SetupWarning::MacRangeAtRouter);
+        }
+        let reverse_source = self.tester.stream(1).map(|stream| stream.spec().flows.sources.mac);
+        if reverse_source == Some(destinations.mac) {
+            self.warnings.push(SetupWarning::NoReturnGateway);
+        }
     }
 }
 
@@ -291,13 +337,6 @@ pub(super) fn wait_for_link(card: &Card, cancel: &Cancel) -> Result<(), SetupErr
             return Err(SetupError::Cancelled);
         }
         thread::sleep(CANCEL_POLL_INTERVAL);
-    }
-}
-
-fn fingerprint_keys(source: &Source) -> Vec<u64> {
-    match source {
-        Source::Stream(_) => Vec::new(),
-        Source::Replay(replay) => replay.fingerprints().keys(),
     }
 }
 

@@ -178,6 +178,14 @@ impl Sink {
         }
     }
 
+    /// The keys by which the XDP program selects a capture's frames; none for a stream.
+    pub(super) fn fingerprint_keys(&self) -> Vec<u64> {
+        match &self.expected {
+            Expected::Capture(outstanding) => outstanding.keys(),
+            Expected::Stamps(_) | Expected::Anything => Vec::new(),
+        }
+    }
+
     /// Whether reordering and latency are measured.
     pub(super) fn has_stamps(&self) -> bool {
         matches!(self.expected, Expected::Stamps(_))
@@ -338,6 +346,7 @@ impl From<Match> for Verdict {
 mod tests {
     use dataplane::wire::checksum::Sum;
     use dataplane::wire::{ethernet, icmp, ipv4, protocol};
+    use proptest::prelude::*;
 
     use super::*;
     use crate::generator::{Stream, StreamSpec, Transport};
@@ -421,5 +430,22 @@ mod tests {
         }
         assert_eq!(sink.arrivals(), Arrivals { duplicates: 1, ..Arrivals::default() });
         assert_eq!(sink.tally().late, 1);
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_and_truncated_frames_are_counted_once(
+            is_v6 in any::<bool>(),
+            changes in proptest::collection::vec((0..101_usize, any::<u8>()), 0..7),
+            removed in (0..101_usize, 0..101_usize),
+        ) {
+            let spec = StreamSpec { sizes: vec![(101, 1.0)], ..StreamSpec::example(1, is_v6) };
+            let (mut stream, mut sink) = stream_and_sink(spec, 7);
+            let mut frame = next_frame(&mut stream);
+            changes.into_iter().for_each(|(offset, byte)| frame[offset] = byte);
+            frame.drain(removed.0..removed.1.max(removed.0));
+            take(&mut sink, &frame);
+            prop_assert_eq!(sink.tally().accounted() + sink.arrivals().foreign, 1);
+        }
     }
 }

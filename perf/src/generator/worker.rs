@@ -7,6 +7,7 @@
 //! | [`Trial::sent`] | each core, before it leaves `sending_cores` | any core, once `sending_cores` is zero |
 //! | [`Progress`] | any core | the display of live rates |
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -25,6 +26,7 @@ use super::tester::{Plan, Source, Timeouts};
 use crate::cancel::Cancel;
 use crate::document::Conditions;
 use crate::pipeline::measure::CpuShareMeter;
+use crate::threads::parallel_map;
 
 /// The most batches that are read from a queue before the core sends again: a full ring.
 const MAX_RECEIVE_BATCHES: usize = 64;
@@ -145,9 +147,14 @@ impl CoreIo {
     /// Closes the ports, and returns the pool with their buffers.
     pub(super) fn close(self) -> Pool {
         let Self { mut pool, ports, .. } = self;
-        let mut frames = Vec::new();
-        ports.into_iter().for_each(|entry| entry.port.close(&mut frames));
-        frames.into_iter().for_each(|frame| pool.give(frame));
+        let close = |entry: CorePort| {
+            let mut frames = Vec::new();
+            entry.port.close(&mut frames);
+            Ok::<_, Infallible>(frames)
+        };
+        // Closing a socket waits for an RCU grace period, which concurrent calls share.
+        let Ok(frames) = parallel_map(ports, close);
+        frames.into_iter().flatten().for_each(|frame| pool.give(frame));
         pool
     }
 

@@ -22,6 +22,8 @@ use crate::cli::Failure;
 /// The generator's engine, devices and cores.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct DeviceArgs {
+    #[command(flatten)]
+    pub(super) given: GivenOptions,
     /// The transmit engine.
     #[arg(long, value_enum, default_value_t = EngineName::AfXdp)]
     pub(super) engine: EngineName,
@@ -59,8 +61,6 @@ pub(in crate::cli) struct DeviceArgs {
     /// Do not answer ARP requests and neighbour solicitations for the generator's addresses.
     #[arg(long)]
     no_arp: bool,
-    #[command(flatten)]
-    pub(super) given: GivenOptions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -126,11 +126,8 @@ impl DeviceArgs {
         setup.learns = !self.no_learning;
         setup.answers_neighbors = !self.no_arp;
         let bench = Bench::open(setup, source, cancel)?;
-        for reason in bench.fallbacks() {
-            eprintln!(
-                "warning: {reason}; using packet sockets, which are slower and do not keep received \
-                 frames from the host"
-            );
+        for warning in bench.warnings() {
+            eprintln!("warning: {warning}");
         }
         Ok(bench)
     }

@@ -4,7 +4,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
 
 /// The IDs of the options on the command line, as opposed to those that have their default. It adds
-/// no option to its command.
+/// no option to its command, and must be the first field: clap removes the values that it has read.
 #[derive(Debug)]
 pub(super) struct GivenOptions(Vec<String>);
 

@@ -131,6 +131,11 @@ impl Generate {
                 (replay.mean_padded_len(), Amount::Frames(replay.frame_count()))
             }
         };
+        if let (Amount::Frames(available), Some(count)) = (amount, self.count)
+            && count > available
+        {
+            eprintln!("warning: the replay has only {available} frames: raise --loops");
+        }
         let rate = self.frames_per_second(source.mean_len(), padded_len)?;
         Ok(Plan { rate, burst: self.burst, amount: self.amount().unwrap_or(amount) })
     }
