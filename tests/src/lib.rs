@@ -11,6 +11,7 @@
 //! `tests/support/isolate` (see [`TestLock`]).
 #![forbid(unsafe_code)]
 
+mod cables;
 mod client;
 mod cnitool;
 mod containerd;
@@ -45,6 +46,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub use cables::Cables;
 pub use client::{Args, Client, http};
 pub use cnitool::Cnitool;
 pub use containerd::Containerd;

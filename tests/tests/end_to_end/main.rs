@@ -51,6 +51,7 @@ mod floods;
 mod foreign_objects;
 mod ftp;
 mod gateway;
+mod generator;
 mod guests;
 mod host;
 mod hostile;
