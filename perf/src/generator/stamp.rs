@@ -103,8 +103,7 @@ impl Stamp {
     #[inline(always)]
     pub fn write(mut self, payload: &mut [u8], body: Sum) {
         let offset = payload.len() - STAMP_LEN;
-        self.check = U16::ZERO;
-        let sum = body.combine(Sum::of(self.as_bytes()).at(offset));
+        let sum = body.combine(self.sum_without_check().at(offset));
         self.check = sum.at(offset).checksum();
         payload[offset..].copy_from_slice(self.as_bytes());
     }
@@ -125,7 +124,16 @@ impl Stamp {
     /// Whether the trailer itself is undamaged.
     #[inline(always)]
     pub(super) fn verifies(&self) -> bool {
-        Sum::of(self.as_bytes()).is_right()
+        self.sum_without_check().combine(Sum::word(self.check.get())).is_right()
+    }
+
+    /// Adds the fields in registers. Summing the bytes would wait for the stores that wrote them.
+    #[inline(always)]
+    fn sum_without_check(&self) -> Sum {
+        let Self { run, payload, flow, sequence, time, .. } = self;
+        let words = Sum::word(run.get()).combine(Sum::word(payload.get()));
+        let longs = Sum::long(flow.get()).combine(Sum::long(sequence.get()));
+        words.combine(longs).combine(Sum::long(time.get()))
     }
 }
 

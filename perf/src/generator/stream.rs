@@ -22,6 +22,9 @@ pub use crate::released::generator::stream::*;
 /// Maximum number of segments in a UDP GSO packet (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
 const MAX_GSO_SEGMENTS: u32 = 64;
 
+/// The most combinations of flow and size whose headers are precomputed: 170 KiB for UDP over IPv4.
+const MAX_CACHED_HEADERS: usize = 4096;
+
 /// The parameters of a generated packet stream.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamSpec {
@@ -100,6 +103,10 @@ pub struct Stream {
     sequence: u32,
     /// The number of frames of each flow so far; empty if no header depends on it.
     flow_frames: Vec<u32>,
+    /// The headers of each flow for each size, one after another. Empty if they change from frame
+    /// to frame, or if there are too many.
+    headers: Vec<u8>,
+    longest: usize,
 }
 
 /// One core's part of a stream's frames: the positions `start..end` out of `total`.
@@ -144,14 +151,18 @@ impl Stream {
             }
         }
         let templates = spec.sizes.iter().map(|(size, _)| Template::new(&spec, *size));
-        let templates = templates.collect::<Result<_, _>>()?;
+        let templates: Vec<_> = templates.collect::<Result<_, _>>()?;
         // The generator's state must not be zero, whatever the seed is.
         let mut random = Random(0x8000_0000_0000_0001 ^ spec.seed << 1);
         let sizes = Samples::weighted(spec.sizes.iter().map(|(_, weight)| *weight), &mut random);
         let order = Samples::for_flows(count, order, &mut random);
         let counts_frames = spec.transport != Transport::Udp || spec.flows.connection.is_some();
         let flow_frames = vec![0; if counts_frames { count as usize } else { 0 }];
-        Ok(Self { spec, run, templates, sizes, order, sequence: 0, flow_frames })
+        let longest = templates.iter().map(|template| template.bytes.len()).max().unwrap_or(0);
+        let headers = Vec::new();
+        let stream =
+            Self { spec, run, templates, sizes, order, sequence: 0, flow_frames, headers, longest };
+        Ok(Self { headers: stream.constant_headers(), ..stream })
     }
 
     /// The run identifier that each frame carries in its trailer.
@@ -178,7 +189,7 @@ impl Stream {
 
     /// The length of the longest sent frame, in bytes.
     pub fn longest(&self) -> usize {
-        self.templates.iter().map(|template| template.bytes.len()).max().unwrap_or(0)
+        self.longest
     }
 
     /// Writes the next frame to `buffer`, which must fit the longest one, and returns its length.
@@ -189,7 +200,15 @@ impl Stream {
         let index_in_flow = self.take_index_in_flow(flow);
         let template = self.template(size);
         let stamp = self.stamp(template.bytes.len() - template.payload, flow, sequence, due);
-        self.write_frame(template, buffer, stamp, (flow, index_in_flow))
+        let start = (flow as usize * self.templates.len() + size as usize) * template.payload;
+        let Some(headers) = self.headers.get(start..start + template.payload) else {
+            return self.write_frame(template, buffer, stamp, (flow, index_in_flow));
+        };
+        let (head, payload) = buffer[..template.bytes.len()].split_at_mut(headers.len());
+        head.copy_from_slice(headers);
+        payload.copy_from_slice(&template.bytes[headers.len()..]);
+        stamp.write(payload, Sum::ZERO);
+        template.bytes.len()
     }
 
     /// The maximum number of frames in a GSO packet; zero if the stream cannot use GSO.
@@ -292,6 +311,24 @@ impl Stream {
         let mut frame = vec![0; template.bytes.len()];
         self.write_frame(&template, &mut frame, control.stamp(self.run, [value, 0]), (flow, 0));
         frame
+    }
+
+    /// The value of [`Stream::headers`]. No checksum depends on the payload, whose sum is zero.
+    fn constant_headers(&self) -> Vec<u8> {
+        let count = self.flows() as usize * self.templates.len();
+        if !self.flow_frames.is_empty() || count > MAX_CACHED_HEADERS {
+            return Vec::new();
+        }
+        let (mut headers, mut frame) = (Vec::new(), vec![0; self.longest]);
+        for flow in 0..self.flows() {
+            for template in &self.templates {
+                let stamp =
+                    self.stamp(template.bytes.len() - template.payload, flow, 0, Instant(0));
+                self.write_frame(template, &mut frame, stamp, (flow, 0));
+                headers.extend_from_slice(&frame[..template.payload]);
+            }
+        }
+        headers
     }
 
     #[inline(always)]
@@ -497,6 +534,24 @@ mod tests {
         }
         let tcp = Stream::new(spec(false, Transport::Tcp), 7).unwrap();
         assert_eq!(tcp.train(), 0);
+    }
+
+    #[test]
+    fn precomputed_headers_give_the_same_frames() {
+        for tunnel in [None, Some(tunnel(true))] {
+            let mut cached =
+                Stream::new(StreamSpec { tunnel, ..spec(false, Transport::Udp) }, 7).unwrap();
+            let mut uncached = Stream { headers: Vec::new(), ..cached.clone() };
+            assert!(!cached.headers.is_empty());
+            for time in 0..257 {
+                let [left, right] = [&mut cached, &mut uncached].map(|stream| {
+                    let mut frame = vec![0; stream.longest()];
+                    stream.write(&mut frame, Instant(time << 20));
+                    frame
+                });
+                assert_eq!(left, right);
+            }
+        }
     }
 
     #[test]
