@@ -39,7 +39,8 @@ pub(super) enum Perf {
     /// Find the highest rate between two devices with no loss, and with 0.5 % loss.
     ///
     /// Uses the method of RFC 9971 (MLRsearch): each trial's rate depends on earlier results, until
-    /// the bounds converge.
+    /// the bounds converge. Trials of 10 s then confirm the loss-free rate. Limits of the tester
+    /// are marked.
     Search(Box<SearchArgs>),
     /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
@@ -327,6 +328,13 @@ pub(super) fn print_diff(arguments: &DiffArgs) -> Result<(), Failure> {
 }
 
 impl Output {
+    /// Creates the report directory, so that a bad path fails before a long run.
+    pub(super) fn create_directory(&self) -> Result<(), Failure> {
+        let Some(directory) = &self.report else { return Ok(()) };
+        std::fs::create_dir_all(directory)
+            .map_err(|error| Failure::wrong(format!("{}: {error}", directory.display())))
+    }
+
     /// Prints the report as JSON or as `text`, and writes it to the report directory if one was
     /// given.
     pub(super) fn print_report(

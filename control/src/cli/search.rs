@@ -1,10 +1,10 @@
-//! `heddle perf search`: throughput search for given loss ratios (RFC 9971).
+//! `heddle perf search`: the loss-free rate, and the throughput at given loss ratios (RFC 9971).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use ::perf::document::{Better, Document, Figure, HEDDLE, Key};
+use ::perf::document::Document;
 use ::perf::generator::{Source, Trials};
-use ::perf::search::{Error, Goal, Search, Throughput};
+use ::perf::search::{CONFIRMING_TRIAL, Error, Goal, Interrupted, RateSearch, Search};
 use clap::Args;
 use config::units::{Interval, PacketRate};
 
@@ -25,20 +25,24 @@ pub(super) struct SearchArgs {
     /// The lowest rate to try.
     #[arg(long, value_name = "RATE", default_value = "1kpps")]
     from_rate: PacketRate,
-    /// The highest rate to try. The generator must be able to reach it.
+    /// The highest rate to try.
     #[arg(long, value_name = "RATE", default_value = "2Mpps")]
     to_rate: PacketRate,
     /// Maximum distance between the result's bounds, as a fraction of the upper bound.
     #[arg(long, value_name = "RATIO", default_value_t = 0.01)]
     width: f64,
-    /// Duration of a final trial. Default: 500ms.
+    /// Duration of a final trial of RFC 9971. Default: 500ms.
     #[arg(long, value_name = "DURATION")]
     trial: Option<Interval>,
     /// Total duration of the trials at one rate; ends early once the outcome is certain. Default:
     /// 21 trials.
     #[arg(long, value_name = "DURATION")]
     sum: Option<Interval>,
-    /// Time limit for the whole search. Default: 10m.
+    /// Duration of the trials that confirm the loss-free rate. Default: 10s. The result of a
+    /// shorter trial is marked.
+    #[arg(long, value_name = "DURATION", value_parser = parse_trial)]
+    confirm: Option<Duration>,
+    /// Limit on the total duration of all trials. Default: 10m.
     #[arg(long, value_name = "DURATION")]
     budget: Option<Interval>,
     /// Frames per burst.
@@ -50,51 +54,58 @@ pub(super) struct SearchArgs {
 
 pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let cancel = cancel_on_signals()?;
-    let search = arguments.search_config();
+    let search = RateSearch::new(arguments.search_config(), arguments.confirming_trial()?);
+    if let Some(obstacle) = arguments.devices.obstacle_to_trials() {
+        eprintln!("warning: {obstacle}");
+    }
+    arguments.devices.warn_about_link_speed("in a search");
+    arguments.output.create_directory()?;
+    let started = Instant::now();
     let mut document = Document::new(std::env::args().skip(1));
     let source = Source::Stream(Box::new(arguments.stream.build_stream(&arguments.devices)?));
-    let (result, conditions) = arguments.devices.with_bench(source, |bench| {
-        let worker = None;
+    let rates = arguments.devices.with_bench(source, |bench| {
         let burst = arguments.burst;
-        let mut trials = Trials { bench, worker, burst, cancel: &cancel, conditions: None };
-        (search.run(&mut trials), trials.conditions)
-    })?;
-    if cancel.is_cancelled() {
-        return Err(Failure::failed("cancelled"));
+        Trials { bench, worker: None, burst, cancel: &cancel, conditions: None }.search(&search)
+    })??;
+    rates.add_to(&mut document);
+    document.seconds = started.elapsed().as_secs_f64();
+    arguments.output.print_report(&document, &document)?;
+    if rates.is_interrupted() {
+        return Err(Failure::failed("the search was interrupted: its results are incomplete"));
     }
-    let result = result.map_err(|error| match error {
-        Error::BadLoads { .. } | Error::BadGoal(_) => Failure::wrong(error.to_string()),
-        _ => Failure::from_error(error),
-    })?;
-    for (goal, throughput) in search.goals.iter().zip(result) {
-        let figures = throughput_figures(goal.loss_ratio, throughput);
-        let with_conditions = |figure: Figure| match conditions {
-            Some(conditions) => figure.under(conditions),
-            None => figure,
-        };
-        document.figures.extend(figures.into_iter().map(with_conditions));
-    }
-    arguments.output.print_report(&document, &document)
+    Ok(())
 }
 
-/// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate
-/// exceeds that ratio.
-fn throughput_figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
-    let workload = format!("at most {} % lost", loss_ratio * 100.0);
-    let to_mpps = |quantity, per_second: f64| {
-        let key = Key::new("throughput", &workload, quantity, HEDDLE);
-        Figure::new(key, "Mpps", Better::Higher, [per_second / 1e6])
-    };
-    let Some(Throughput { lower_bound, upper_bound, conditional }) = result else {
-        return vec![to_mpps("lower bound", 0.0)];
-    };
-    let mut figures = vec![to_mpps("lower bound", lower_bound)];
-    figures.extend(upper_bound.map(|load| to_mpps("upper bound", load)));
-    figures.push(to_mpps("forwarded at the lower bound", conditional));
-    figures
+/// Parses the duration of a trial.
+pub(super) fn parse_trial(text: &str) -> Result<Duration, String> {
+    let duration = text.parse::<Interval>().map_err(|error| error.to_string())?.duration();
+    if (MIN_TRIAL..=MAX_TRIAL).contains(&duration) {
+        return Ok(duration);
+    }
+    Err("expected a duration from 1ms to 1h".to_owned())
+}
+
+const MIN_TRIAL: Duration = Duration::from_millis(1);
+const MAX_TRIAL: Duration = Duration::from_secs(3600);
+
+impl From<Error<Interrupted>> for Failure {
+    fn from(error: Error<Interrupted>) -> Self {
+        match error {
+            Error::BadLoads { .. } | Error::BadGoal(_) => Self::wrong(error.to_string()),
+            Error::Device(_) => Self::failed("the search was interrupted before it had a result"),
+            Error::OverBudget(_) => Self::from_error(error),
+        }
+    }
 }
 
 impl SearchArgs {
+    fn confirming_trial(&self) -> Result<Duration, Failure> {
+        if self.confirm.is_some() && !self.loss.is_empty() && !self.loss.contains(&0.0) {
+            return Err(Failure::wrong("--confirm applies to the rate without loss: add --loss 0"));
+        }
+        Ok(self.confirm.unwrap_or(CONFIRMING_TRIAL))
+    }
+
     fn search_config(&self) -> Search {
         let defaults = Goal::no_drop();
         let final_trial = self.trial.map_or(defaults.final_trial, Interval::duration);

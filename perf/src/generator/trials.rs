@@ -1,15 +1,17 @@
-//! Runs the trials of a throughput search on the generator, and retries those whose loss may be due
-//! to scheduling noise.
+//! Runs the trials of a throughput search on the generator.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use super::bench::Bench;
-use super::tester::{Amount, Plan, Run};
+use super::outcome::{Outcome, cycles_to_us};
+use super::tester::{Amount, Plan, Run, Timeouts};
 use crate::cancel::Cancel;
 use crate::document::Conditions;
 use crate::machine::Worker;
-use crate::search::{Device, Trial};
+use crate::search::{
+    self, Device, Interrupted, Latency, Measurement, Meter, RateSearch, Rates, Recorder, Trial,
+};
 
 /// Runs the trials of a throughput search on a packet generator, and records their scheduling
 /// conditions.
@@ -26,32 +28,71 @@ pub struct Trials<'a> {
     pub conditions: Option<Conditions>,
 }
 
-/// Retries of a trial whose loss may be due to scheduling noise.
-const MAX_RETRIES: usize = 3;
-
-/// The number of frames that may pile up during a generator stall before a loss is attributed to
-/// that stall: half of a heddle queue.
-const MAX_BACKLOG_FRAMES: f64 = 512.0;
+/// The silence after which the device's queue is taken for empty, so that the next trial can start.
+const LATE_WAIT: Duration = Duration::from_millis(30);
 
 /// The upper bound of the search for the longest loss-free burst, in frames.
 const MAX_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
+    /// Runs a search, and chooses the drain timeout of each trial.
+    ///
+    /// # Errors
+    ///
+    /// Invalid loads or goals, or an exhausted budget or a cancellation before the confirming
+    /// trials.
+    pub fn search(&mut self, search: &RateSearch) -> Result<Rates, search::Error<Interrupted>> {
+        search.run(&mut Recorder::new(self, "search"))
+    }
+
     /// Sends for `time` at `rate` frames per second, or at the maximum rate. The result has the
     /// lower of the tester's and the worker's CPU share.
     pub fn run(&mut self, rate: Option<f64>, time: Duration) -> Run {
-        self.run_plan(&Plan { rate, burst: self.burst, amount: Amount::Time(time) })
+        self.run_plan(&self.timed_plan(rate, time))
+    }
+
+    fn timed_plan(&self, rate: Option<f64>, time: Duration) -> Plan {
+        Plan { rate, burst: self.burst, amount: Amount::Time(time) }
     }
 
     fn run_plan(&mut self, plan: &Plan) -> Run {
+        let cancel = self.cancel;
+        let (mut run, worker_share) = self.with_worker_share(|bench| bench.run(plan, cancel));
+        run.conditions.share = run.conditions.share.min(worker_share);
+        run
+    }
+
+    /// Also returns the share of the time in which the worker did not wait for its core.
+    fn with_worker_share<T>(&mut self, work: impl FnOnce(&mut Bench) -> T) -> (T, f64) {
         let runqueue_time = || self.worker.as_ref().map_or(Duration::ZERO, Worker::waited);
         let (started, before) = (Instant::now(), runqueue_time());
-        let mut run = self.bench.run(plan, self.cancel);
+        let result = work(self.bench);
         // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames
         // waits briefly at every wake-up.
-        let wait_share = (runqueue_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
-        run.conditions.share = run.conditions.share.min(1.0 - wait_share);
-        run
+        (result, 1.0 - (runqueue_time() - before).div_duration_f64(started.elapsed()))
+    }
+
+    fn to_measurement(
+        &self,
+        load: f64,
+        duration: Duration,
+        outcome: &Outcome,
+    ) -> Result<Measurement, Interrupted> {
+        if self.cancel.is_cancelled() {
+            return Err(Interrupted);
+        }
+        Ok(Measurement {
+            load,
+            duration,
+            intended: outcome.asked,
+            sent: outcome.sent,
+            is_oversized: outcome.oversized > 0,
+            received: outcome.received - outcome.missed,
+            missed: outcome.missed,
+            queue_growth: outcome.queue_growth,
+            latency: latency_of(outcome),
+            conditions: outcome.conditions,
+        })
     }
 
     /// The longest back-to-back burst without loss, to within 10 %.
@@ -67,27 +108,48 @@ impl Trials<'_> {
     }
 }
 
+impl Meter for Trials<'_> {
+    fn measure(
+        &mut self,
+        load: f64,
+        duration: Duration,
+        drain_timeout: Duration,
+    ) -> Result<Measurement, Interrupted> {
+        self.bench.set_timeouts(Timeouts::new(drain_timeout, LATE_WAIT));
+        let (plan, cancel) = (self.timed_plan(Some(load), duration), self.cancel);
+        let (mut outcome, worker_share) =
+            self.with_worker_share(|bench| bench.trial(&plan, cancel));
+        outcome.conditions.share = outcome.conditions.share.min(worker_share);
+        self.to_measurement(load, duration, &outcome)
+    }
+}
+
+/// These trials keep the drain timeout of [`Bench::run`]. After a cancellation, all fail.
 impl Device for Trials<'_> {
     type Error = Infallible;
 
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
-        let mut run = self.run(Some(load), duration);
-        for _ in 0..MAX_RETRIES {
-            if run.lost() == 0 || !loss_may_be_noise(&run, load) || self.cancel.is_cancelled() {
-                break;
-            }
-            run = self.run(Some(load), duration);
+        let result = Measurement::with_retries(|| {
+            let outcome = self.run(Some(load), duration).to_outcome();
+            self.to_measurement(load, duration, &outcome)
+        });
+        let Ok(measurement) = result else { return Ok(Trial { sent: 1, lost: 1 }) };
+        if measurement.exceeds(0.0) {
+            self.conditions = Conditions::worse_of(self.conditions, Some(measurement.conditions));
         }
-        if run.lost() > 0 {
-            self.conditions = Conditions::worse_of(self.conditions, Some(run.conditions));
-        }
-        Ok(Trial { sent: run.intended, lost: run.lost() })
+        Ok(measurement.trial())
     }
 }
 
-fn loss_may_be_noise(run: &Run, load: f64) -> bool {
-    let backlog = run.conditions.longest_gap_us / 1e6 * load;
-    !run.conditions.undisturbed() || backlog > MAX_BACKLOG_FRAMES
+fn latency_of(outcome: &Outcome) -> Option<Latency> {
+    let latencies = &outcome.latencies;
+    (!latencies.is_empty()).then(|| Latency {
+        min_us: cycles_to_us(latencies.min()),
+        mean_us: latencies.mean() * cycles_to_us(1),
+        median_us: outcome.latency_us(50.0),
+        p99_us: outcome.latency_us(99.0),
+        max_us: outcome.latency_us(100.0),
+    })
 }
 
 #[cfg(test)]

@@ -53,6 +53,11 @@ impl Goal {
         Self { loss_ratio: 0.005, ..Self::no_drop() }
     }
 
+    /// This goal, with one trial of `duration` per load.
+    pub(crate) fn with_single_trial(self, duration: Duration) -> Self {
+        Self { initial_trial: duration, final_trial: duration, duration_sum: duration, ..self }
+    }
+
     /// Whether the parameters are in range, so that a search terminates.
     pub(super) fn is_valid(&self) -> bool {
         let Self { initial_trial, final_trial, duration_sum, .. } = *self;

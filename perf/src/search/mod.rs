@@ -11,14 +11,21 @@
 //! every goal. Three stages follow, each starting from the previous lower bound: one short trial
 //! per load with wide bounds, one full-length trial with half the width, and finally the goal
 //! itself. Every trial counts for every goal.
+//!
+//! A [`RateSearch`] adds what a real tester needs: it confirms the loss-free rate in long trials,
+//! counts a growing queue as loss, and tells the tester's limits from the device's.
 
 mod goal;
+mod measurement;
+mod rates;
+mod recorder;
+mod summary;
 mod trials;
 
 #[cfg(test)]
 mod agreement;
 #[cfg(test)]
-mod simulated;
+pub(crate) mod simulated;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +35,11 @@ use serde::Serialize;
 use thiserror::Error;
 
 pub use goal::Goal;
+pub use measurement::Interrupted;
+pub(crate) use measurement::{Latency, Measurement, Meter};
+pub use rates::{CONFIRMING_TRIAL, RateSearch, Rates};
+pub(crate) use rates::{Limit, LossFreeRate};
+pub(crate) use recorder::Recorder;
 
 use trials::{Bounds, TrialResult, Trials};
 

@@ -3,7 +3,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::{Device, Trial};
+use super::{Device, Interrupted, Latency, Measurement, Meter, Trial};
+use crate::document::Conditions;
 use crate::pipeline::traffic::Random;
 
 /// A device without loss up to `knee`, and with growing loss from there to its capacity.
@@ -59,6 +60,88 @@ impl Device for SimulatedDevice {
         let seconds = duration.as_secs_f64();
         let sent = round_up(load * seconds);
         Ok(Trial { sent, lost: round_up(self.lost_per_second(load) * seconds).min(sent) })
+    }
+}
+
+/// A tester around a shaper with a queue. Rates are in frames per second.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SimulatedPath {
+    pub capacity: f64,
+    /// The time in which the shaper empties a full queue.
+    pub queue: Duration,
+    pub delay: Duration,
+    /// The device also drops one in this many frames.
+    pub drop_interval: u64,
+    pub send_limit: f64,
+    pub receive_limit: f64,
+    /// The total trial time at which a signal arrives.
+    pub interrupt_at: Duration,
+    pub elapsed: Duration,
+    pub total_sent: u64,
+}
+
+impl SimulatedPath {
+    /// A shaper with a queue of 100 ms, and a tester without limits.
+    pub(crate) fn shaper(capacity: f64) -> Self {
+        Self {
+            capacity,
+            queue: Duration::from_millis(100),
+            delay: Duration::from_micros(67),
+            drop_interval: u64::MAX,
+            send_limit: f64::MAX,
+            receive_limit: 1e12,
+            interrupt_at: Duration::MAX,
+            elapsed: Duration::ZERO,
+            total_sent: 0,
+        }
+    }
+
+    fn periodic_drops(&mut self, sent: u64) -> u64 {
+        let before = self.total_sent / self.drop_interval;
+        self.total_sent += sent;
+        self.total_sent / self.drop_interval - before
+    }
+
+    fn latency(&self, queue_growth: Duration) -> Latency {
+        let [min_us, max_us] =
+            [self.delay, self.delay + queue_growth].map(|time| time.as_secs_f64() * 1e6);
+        let mean_us = min_us.midpoint(max_us);
+        Latency { min_us, mean_us, median_us: mean_us, p99_us: max_us, max_us }
+    }
+}
+
+impl Meter for SimulatedPath {
+    fn measure(
+        &mut self,
+        load: f64,
+        duration: Duration,
+        drain_timeout: Duration,
+    ) -> Result<Measurement, Interrupted> {
+        self.elapsed += duration;
+        if self.elapsed > self.interrupt_at {
+            return Err(Interrupted);
+        }
+        let frames = |rate: f64, time: Duration| round_up(rate * time.as_secs_f64());
+        let offered = load.min(self.send_limit);
+        let sent = frames(offered, duration);
+        let overload = (offered / self.capacity - 1.0).max(0.0);
+        let queue_growth = duration.mul_f64(overload).min(self.queue);
+        let shaped = sent.min(frames(self.capacity, duration + self.queue));
+        let forwarded = shaped.saturating_sub(self.periodic_drops(sent));
+        let arrived = if self.delay > drain_timeout { 0 } else { forwarded };
+        let received = arrived.min(frames(self.receive_limit, duration));
+        Ok(Measurement {
+            load,
+            duration,
+            intended: frames(load, duration),
+            sent,
+            is_oversized: false,
+            received,
+            missed: arrived - received,
+            queue_growth,
+            latency: (received > 0).then(|| self.latency(queue_growth)),
+            conditions: Conditions { share: 1.0, longest_gap_us: 0.0 },
+        })
     }
 }
 

@@ -83,7 +83,9 @@ fn a_capture_is_replayed_with_its_original_timing() {
 #[test]
 fn the_throughput_search_runs_on_in_memory_ports() {
     let _lock = TestLock::acquire();
-    let report = perf_report("search --engine memory --trial 20ms --sum 20ms --width 0.3 --json");
+    let report = perf_report(
+        "search --engine memory --trial 20ms --sum 20ms --confirm 20ms --width 0.3 --json",
+    );
     assert!(measurement(&report, "lower bound") > 0.0, "{report}");
 }
 

@@ -169,6 +169,22 @@ impl DeviceArgs {
         Ok([mac_of(self.sender()?)?, mac_of(self.receiver()?)?])
     }
 
+    /// Why the options cannot run the trials of a search as they say, if they cannot.
+    pub(in crate::cli) fn obstacle_to_trials(&self) -> Option<&'static str> {
+        let has_receiver =
+            self.engine == EngineName::Memory || self.from.is_some() || self.reflector;
+        if self.engine == EngineName::Kernel {
+            Some("--engine kernel cannot verify frames, so trials need another engine")
+        } else {
+            (!has_receiver).then_some("trials need --from or --reflector to receive their frames")
+        }
+    }
+
+    /// Warns about --link-speed in a command that has no use for it.
+    pub(in crate::cli) fn warn_about_link_speed(&self, circumstance: &str) {
+        self.given.warn_if(true, &["link_speed"], circumstance);
+    }
+
     /// Rejects what the engine cannot do, and warns about options without effect.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let is_memory = self.engine == EngineName::Memory;
