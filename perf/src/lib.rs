@@ -10,6 +10,7 @@
 //! | [`pipeline`] | benchmarks of the pipeline in memory |
 //! | [`search`] | the throughput search |
 //! | [`generator`] | the packet generator |
+//! | [`rfc2544`] | the tests and the report of RFC 2544 |
 //! | [`lab`] | namespaces, traffic, baselines and the scenarios of `heddle lab` |
 //! | [`compare`] | heddle against its baselines |
 //!
@@ -27,6 +28,7 @@ pub mod machine;
 pub mod pipeline;
 mod progress;
 mod released;
+pub mod rfc2544;
 pub mod search;
 pub mod spread;
 mod threads;

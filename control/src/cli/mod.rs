@@ -23,6 +23,7 @@ mod output;
 mod perf;
 mod policy;
 mod replay;
+mod rfc2544;
 mod search;
 mod service;
 mod setup;
@@ -165,6 +166,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         }
         Command::Perf(Perf::Pipeline(options)) => perf::run_pipeline(options),
         Command::Perf(Perf::Search(options)) => search::run(&options),
+        Command::Perf(Perf::Rfc2544(options)) => rfc2544::run(&options),
         Command::Perf(Perf::Compare(options)) => perf::run_compare(options),
         Command::Perf(Perf::Limits(options)) => perf::run_limits(options),
         Command::Perf(Perf::Deadlines(options)) => perf::run_deadlines(options),

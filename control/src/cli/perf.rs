@@ -21,6 +21,7 @@ use switch::adjacency::PeerPaths;
 
 use super::generate::{Generate, Reflect};
 use super::lab::{cancel_on_signals, executable_path};
+use super::rfc2544::Rfc2544Args;
 use super::search::SearchArgs;
 use super::{Failure, print, print_json};
 
@@ -42,6 +43,11 @@ pub(super) enum Perf {
     /// the bounds converge. Trials of 10 s then confirm the loss-free rate. Limits of the tester
     /// are marked.
     Search(Box<SearchArgs>),
+    /// Measure throughput, latency and frame loss for the standard frame sizes, as in RFC 2544.
+    ///
+    /// Prints tables, and lists where the method departs from the RFC. --report also writes a page
+    /// with plots. Takes one to five minutes per frame size.
+    Rfc2544(Box<Rfc2544Args>),
     /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
     /// Runs the same topology and traffic alternately through heddle and through each baseline
@@ -85,7 +91,8 @@ pub(super) enum Perf {
 #[derive(Debug, Args)]
 pub(super) struct Compare {
     /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
-    /// docker, firewall, pods, apps, changes, vpp, pipeline. Default: all.
+    /// docker, firewall, pods, apps, changes, vpp, pipeline, generators, loss-free, shaper.
+    /// Default: all but the last two.
     #[arg(value_parser = parse_table_name)]
     tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
@@ -97,11 +104,11 @@ pub(super) struct Compare {
     quick: bool,
     /// In the tables of TCP and in apps, compare only heddle's default settings with the main
     /// baseline, in N pairs of 50 ms. 200 pairs give a confidence interval of about 2 % on each
-    /// side. The tables packets and vpp take N longer rounds.
+    /// side. The tables packets, vpp, generators, loss-free and shaper take N longer rounds.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
-    /// In the tables packets, docker, firewall, pods, apps and vpp, measure only the rows whose
-    /// name contains TEXT, such as `encrypted` or `Redis`; repeatable.
+    /// In the tables packets, loss-free, docker, firewall, pods, apps and vpp, measure only the
+    /// rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
     rows: Vec<String>,
     /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: the first
@@ -342,8 +349,18 @@ impl Output {
         document: &Document,
         text: &impl fmt::Display,
     ) -> Result<(), Failure> {
+        self.print_with_page(document, text, || document.html())
+    }
+
+    /// Like [`Self::print_report`], for a report with an HTML page of its own.
+    pub(super) fn print_with_page(
+        &self,
+        document: &Document,
+        text: &impl fmt::Display,
+        page: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
         if let Some(directory) = &self.report {
-            document.write(directory)?;
+            document.write_with_page(directory, page())?;
         }
         if self.json { print(document.json()) } else { print(text) }
     }

@@ -52,13 +52,18 @@ impl Document {
 
     /// Writes `report.json` and `report.html` into a directory, which is created if necessary.
     pub fn write(&self, directory: &Path) -> Result<(), Error> {
+        self.write_with_page(directory, self.html())
+    }
+
+    /// Like [`Self::write`], with `page` as `report.html`.
+    pub fn write_with_page(&self, directory: &Path, page: String) -> Result<(), Error> {
         fs::create_dir_all(directory).map_err(|source| file_error(directory, source))?;
         let write = |name, text| {
             let path = directory.join(name);
             fs::write(&path, text).map_err(|source| file_error(&path, source))
         };
         write("report.json", self.json() + "\n")?;
-        write("report.html", self.html())
+        write("report.html", page)
     }
 }
 

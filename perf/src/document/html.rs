@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::bars::BarChart;
 use super::pair::{HEADINGS, Pair};
-use super::plot::{Line, Plot};
+use super::plot::{Axes, Line, Plot};
 use super::text::LEGEND;
 use super::{Document, Figure, HEDDLE, group_by};
 
@@ -17,8 +17,24 @@ const BARS_LEGEND: &str = "\
 impl Document {
     /// Renders the report as an HTML page.
     pub fn html(&self) -> String {
-        let Self { command, origin, seconds, .. } = self;
         let systems = SystemNames::from_document(self);
+        self.page(&html! {
+            p { (LEGEND) " " (BARS_LEGEND) }
+            @for table in self.tables() { (self.render_section(table, &systems)) }
+            @if !self.unavailable.is_empty() {
+                h2 { "not available" }
+                ul {
+                    @for entry in &self.unavailable {
+                        li { b { (entry.subject) } " (" (entry.table) "): " (entry.reason) }
+                    }
+                }
+            }
+        })
+    }
+
+    /// A page that has the report's command and origin above `content`.
+    pub(crate) fn page(&self, content: &Markup) -> String {
+        let Self { command, origin, seconds, .. } = self;
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -31,16 +47,7 @@ impl Document {
                 body {
                     h1 { "heddle " (command.join(" ")) }
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
-                    p { (LEGEND) " " (BARS_LEGEND) }
-                    @for table in self.tables() { (self.render_section(table, &systems)) }
-                    @if !self.unavailable.is_empty() {
-                        h2 { "not available" }
-                        ul {
-                            @for entry in &self.unavailable {
-                                li { b { (entry.subject) } " (" (entry.table) "): " (entry.reason) }
-                            }
-                        }
-                    }
+                    (content)
                 }
             }
         };
@@ -80,16 +87,8 @@ fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
     };
     let lines: Vec<Line<'_>> = systems.0.iter().filter_map(plot_line).collect();
     let axis_name = first.key.at.as_ref().map_or("", |at| &at.axis);
-    let plot = Plot { axis_name, unit: &first.unit, lines };
-    html! {
-        figure.plot {
-            figcaption { (first.caption()) small { (first.key.workload) } }
-            (plot.draw())
-            @if plot.lines.len() > 1 {
-                p.legend { @for line in &plot.lines { span class=(line.css_class) { (line.subject) } } }
-            }
-        }
-    }
+    let plot = Plot { axis_name, unit: &first.unit, axes: Axes::Logarithmic, lines };
+    plot.figure(&first.caption(), &first.key.workload)
 }
 
 /// The names of all systems under test in a report, heddle first. Each has one colour throughout

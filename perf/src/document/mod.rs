@@ -26,6 +26,7 @@ pub use crate::released::document::*;
 pub use file::Error;
 pub(crate) use origin::disturbance_text;
 pub use pair::Pair;
+pub(crate) use plot::{Axes, Line, Plot};
 
 /// The format version of a [`Document`]. It is raised when readers have to change.
 pub const SCHEMA: &str = "heddle-perf/1";

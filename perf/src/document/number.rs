@@ -16,6 +16,8 @@ pub(super) fn axis_label(value: f64) -> String {
     let (scaled, suffix) = match value.abs() {
         1e9.. => (value / 1e9, "G"),
         1e6.. => (value / 1e6, "M"),
+        // `1518` is shorter than `1.518k`.
+        1e3..1e4 if value % 100.0 != 0.0 => (value, ""),
         1e3.. => (value / 1e3, "k"),
         _ => (value, ""),
     };

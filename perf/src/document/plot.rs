@@ -1,4 +1,5 @@
-//! SVG plots of the HTML report: cost against size on log-log axes, and latency against percentile.
+//! SVG plots of the HTML report: cost against size, latency against percentile, and loss against
+//! load.
 
 use std::iter;
 
@@ -9,14 +10,24 @@ use super::{Figure, PERCENTILE};
 use crate::spread::Spread;
 
 /// One plot, whose figures differ only in the system under test and in their horizontal position.
-pub(super) struct Plot<'a> {
-    pub(super) axis_name: &'a str,
-    pub(super) unit: &'a str,
-    pub(super) lines: Vec<Line<'a>>,
+pub(crate) struct Plot<'a> {
+    pub axis_name: &'a str,
+    pub unit: &'a str,
+    pub axes: Axes,
+    pub lines: Vec<Line<'a>>,
+}
+
+/// The scale of both axes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Axes {
+    /// All values must be positive.
+    Logarithmic,
+    /// Both axes start at zero.
+    Linear,
 }
 
 /// The curve of one system under test.
-pub(super) struct Line<'a> {
+pub(crate) struct Line<'a> {
     pub(super) subject: &'a str,
     pub(super) css_class: String,
     /// Position and values of each point, in ascending order of position.
@@ -32,6 +43,9 @@ const PLOT_TOP: f64 = 12.0;
 const PLOT_BOTTOM: f64 = 180.0;
 const LABEL_WIDTH: f64 = 30.0;
 
+/// The number of colours in `page.css`.
+const COLOURS: usize = 7;
+
 impl<'a> Line<'a> {
     /// Builds a curve from the undisturbed figures. Zero is omitted, because the axis is
     /// logarithmic.
@@ -45,25 +59,51 @@ impl<'a> Line<'a> {
         points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
         Self { subject, css_class, points }
     }
+
+    /// Builds a curve from single values by their positions. `colour` counts from zero.
+    pub(crate) fn through(
+        subject: &'a str,
+        colour: usize,
+        points: impl Iterator<Item = (f64, f64)>,
+    ) -> Self {
+        let to_point = |(position, value)| Some((position, Spread::of([value])?));
+        let mut points: Vec<(f64, Spread)> = points.filter_map(to_point).collect();
+        points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+        Self { subject, css_class: format!("s{}", colour % COLOURS), points }
+    }
 }
 
 impl Plot<'_> {
+    /// Renders the plot with its caption, and a legend if it has several lines.
+    pub(crate) fn figure(&self, caption: &str, detail: &str) -> Markup {
+        html! {
+            figure.plot {
+                figcaption { (caption) small { (detail) } }
+                (self.draw())
+                @if self.lines.len() > 1 {
+                    p.legend { @for line in &self.lines { span class=(line.css_class) { (line.subject) } " " } }
+                }
+            }
+        }
+    }
+
     /// Renders the SVG, or a note if there are no points.
-    pub(super) fn draw(&self) -> Markup {
+    fn draw(&self) -> Markup {
         let points = || self.lines.iter().flat_map(|line| &line.points);
         let values = points().flat_map(|(_, values)| [values.low, values.high]);
         let Some(values) = Spread::of(values) else {
             return html! { p.note { "No points: all were disturbed, or zero." } };
         };
-        let mut x_values: Vec<f64> = points().map(|(position, _)| *position).collect();
-        x_values.sort_by(f64::total_cmp);
-        x_values.dedup();
-        let ticks = ticks(values.low, values.high);
+        let x_values = self.x_ticks(points().map(|(position, _)| *position).collect());
+        let (ticks, scaled): (_, fn(f64) -> f64) = match self.axes {
+            Axes::Logarithmic => (ticks(values.low, values.high), f64::log10),
+            Axes::Linear => (linear_ticks(values.high), |value| value),
+        };
         let coordinates = x_values.iter().map(|&position| self.axis_coordinate(position));
         let x_scale = Scale::new(coordinates, [PLOT_LEFT + 8.0, PLOT_RIGHT - 8.0]);
-        let y_scale = Scale::new(ticks.iter().map(|tick| tick.log10()), [PLOT_BOTTOM, PLOT_TOP]);
+        let y_scale = Scale::new(ticks.iter().copied().map(scaled), [PLOT_BOTTOM, PLOT_TOP]);
         let to_x = |position: f64| x_scale.to_svg(self.axis_coordinate(position));
-        let to_y = |value: f64| y_scale.to_svg(value.log10());
+        let to_y = |value: f64| y_scale.to_svg(scaled(value));
         html! {
             svg viewBox=(format!("0 0 {SVG_WIDTH} {SVG_HEIGHT}")) role="img" {
                 @for tick in &ticks {
@@ -76,6 +116,16 @@ impl Plot<'_> {
                 text.place x=((PLOT_LEFT + PLOT_RIGHT) / 2.0) y=(PLOT_BOTTOM + 34.0) { (self.axis_name) }
                 @for line in &self.lines { (self.line(line, &to_x, &to_y)) }
             }
+        }
+    }
+
+    /// The candidates for labels on the horizontal axis, in ascending order.
+    fn x_ticks(&self, mut positions: Vec<f64>) -> Vec<f64> {
+        positions.sort_by(f64::total_cmp);
+        positions.dedup();
+        match (self.axes, positions.last()) {
+            (Axes::Linear, Some(&highest)) => linear_ticks(highest),
+            _ => positions,
         }
     }
 
@@ -97,11 +147,13 @@ impl Plot<'_> {
         }
     }
 
-    /// Maps an x value to the axis's logarithmic scale. Percentiles are scaled by their tail, so
+    /// Maps an x value to the axis's scale. Percentiles are scaled by their tail, so
     /// that 90, 99 and 99.9 are evenly spaced.
     fn axis_coordinate(&self, position: f64) -> f64 {
         const MAX_PERCENTILE: f64 = 99.9999;
-        if self.axis_name == PERCENTILE {
+        if self.axes == Axes::Linear {
+            position
+        } else if self.axis_name == PERCENTILE {
             -(1.0 - position.min(MAX_PERCENTILE) / 100.0).log10()
         } else {
             position.max(1e-9).log10()
@@ -153,6 +205,20 @@ pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
     if fine_ticks.len() <= 7 { fine_ticks } else { ticks_with(&[1.0]) }
 }
 
+/// Round tick values at equal distances, from zero to `high` or just above. The last one is 1 if
+/// `high` is zero.
+fn linear_ticks(high: f64) -> Vec<f64> {
+    const MAX_STEPS: u8 = 5;
+    // A measured 100 % can be slightly more, and should not extend the axis.
+    let high = if high > 0.0 { high * 0.999 } else { 1.0 };
+    let least_step = high / f64::from(MAX_STEPS);
+    let decade = 10f64.powf(least_step.log10().floor());
+    let round_steps = [1.0, 2.0, 5.0].map(|factor| factor * decade);
+    let step = round_steps.into_iter().find(|step| *step >= least_step).unwrap_or(10.0 * decade);
+    let ticks = (0..=MAX_STEPS).map(|count| f64::from(count) * step);
+    ticks.take_while(|tick| tick - step < high).collect()
+}
+
 /// Selects the positions whose labels do not overlap.
 fn label_positions(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
     let mut labelled: Vec<f64> = Vec::new();
@@ -181,6 +247,13 @@ mod tests {
     }
 
     #[test]
+    fn linear_ticks_start_at_zero() {
+        assert_eq!(linear_ticks(100.01), [0.0, 20.0, 40.0, 60.0, 80.0, 100.0]);
+        assert_eq!(linear_ticks(257.0), [0.0, 100.0, 200.0, 300.0]);
+        assert_eq!(linear_ticks(0.0).last(), Some(&1.0));
+    }
+
+    #[test]
     fn overlapping_labels_are_omitted() {
         let positions = label_positions(&[0.0, 29.0, 31.0, 60.0, 67.0], |position| position);
         assert_eq!(positions, [0.0, 31.0, 67.0]);
@@ -192,14 +265,15 @@ mod tests {
         let points = [(90.0, 5.0), (99.0, 6.0), (99.9, 7.0), (100.0, 9.0)];
         let points = points.map(|(percentile, median)| (percentile, flat_spread(median))).to_vec();
         let line = Line { subject: "heddle", css_class: "s0".to_owned(), points };
-        let plot = Plot { axis_name: PERCENTILE, unit: "µs", lines: vec![line] };
+        let plot =
+            Plot { axis_name: PERCENTILE, unit: "µs", axes: Axes::Logarithmic, lines: vec![line] };
         let distance = |left, right| plot.axis_coordinate(right) - plot.axis_coordinate(left);
         assert!((distance(90.0, 99.0) - distance(99.0, 99.9)).abs() < 1e-9);
         assert!(distance(99.9, 100.0).is_finite());
         let svg = plot.draw().into_string();
         assert_eq!(svg.matches("<circle").count(), 4);
         assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
-        let empty = Plot { axis_name: "MACs", unit: "ns", lines: Vec::new() };
+        let empty = Plot { lines: Vec::new(), ..plot };
         assert!(empty.draw().into_string().contains("disturbed"));
     }
 }

@@ -59,7 +59,7 @@ impl StreamSpec {
 
     /// 67 UDP flows of minimum-size frames between two ranges of `count` hosts.
     #[cfg(test)]
-    pub(super) fn example(count: u32, is_v6: bool) -> Self {
+    pub(crate) fn example(count: u32, is_v6: bool) -> Self {
         let [sources, destinations] = [1, 101].map(|host| {
             let ipv6 = [0xfd00, 9, 0, 0, 0, 0, 0, u16::from(host)];
             let address = if is_v6 { ipv6.into() } else { [10, 0, 9, host].into() };

@@ -21,7 +21,7 @@ pub(super) use self::devices::DeviceArgs;
 use self::devices::EngineName;
 pub(super) use self::reflect::{Reflect, run_reflector};
 use self::replay::ReplayArgs;
-pub(super) use self::stream::StreamArgs;
+pub(super) use self::stream::{StreamArgs, random_run_id};
 use super::lab::cancel_on_signals;
 use super::perf::Output;
 use super::{Failure, print};

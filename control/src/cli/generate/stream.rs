@@ -103,17 +103,7 @@ impl StreamArgs {
         new_stream(self.spec(devices)?, random_run_id())
     }
 
-    /// Builds the stream with one frame size, in bytes without FCS, in place of `--size`.
-    #[allow(dead_code, reason = "for the RFC 2544 report")]
-    pub(in crate::cli) fn build_sized_stream(
-        &self,
-        devices: &DeviceArgs,
-        size: u16,
-    ) -> Result<Stream, Failure> {
-        new_stream(StreamSpec { sizes: vec![(size, 1.0)], ..self.spec(devices)? }, random_run_id())
-    }
-
-    pub(super) fn spec(&self, devices: &DeviceArgs) -> Result<StreamSpec, Failure> {
+    pub(in crate::cli) fn spec(&self, devices: &DeviceArgs) -> Result<StreamSpec, Failure> {
         let given = &devices.given;
         given.warn_if(self.vxlan.is_none(), &TUNNEL_OPTIONS, "without --vxlan");
         given.warn_if(matches!(self.protocol, Protocol::Echo), &["port"], "with --protocol echo");
@@ -265,7 +255,7 @@ const REVERSE_RUN: u16 = 0x8000;
 
 /// An ID that distinguishes this stream's frames from those of other generators. It is neither 0
 /// nor, with [`REVERSE_RUN`], 0xffff, which a checksum does not tell apart.
-fn random_run_id() -> u16 {
+pub(in crate::cli) fn random_run_id() -> u16 {
     let [low, high, ..] = RandomState::new().hash_one(()).to_le_bytes();
     u16::from_le_bytes([low, high]) % (REVERSE_RUN - 2) + 1
 }
