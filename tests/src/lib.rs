@@ -21,6 +21,7 @@ mod engine;
 mod firewalld;
 pub mod hostile;
 mod idle;
+pub mod impairment;
 mod layout;
 mod links;
 mod machine;

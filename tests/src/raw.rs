@@ -67,9 +67,15 @@ impl Raw {
 
     /// Transmits a frame on the device.
     pub fn send(&self, frame: &[u8], offload: Offload) {
+        self.try_send(frame, offload).unwrap();
+    }
+
+    /// Like [`Self::send`], but returns the error of a full queue or a link that is down.
+    pub(crate) fn try_send(&self, frame: &[u8], offload: Offload) -> rustix::io::Result<()> {
         let header = Header::from_offload(offload, frame);
         let bytes = [header.as_bytes(), frame].concat();
-        assert_eq!(rustix::io::write(&self.socket, &bytes), Ok(bytes.len()));
+        assert_eq!(rustix::io::write(&self.socket, &bytes)?, bytes.len());
+        Ok(())
     }
 
     /// Collects frames whose source MAC starts with `from`, until `is_complete` accepts them or the

@@ -57,6 +57,7 @@ mod host;
 mod hostile;
 mod hostile_devices;
 mod idle;
+mod impairment;
 mod interop;
 mod iperf3;
 mod ipvlan;
