@@ -7,10 +7,13 @@ mod deadlines;
 mod docker;
 mod esp;
 mod flood;
+mod generators;
 mod hosts;
 mod limits;
 mod packets;
 mod pods;
+mod rates;
+mod shaper;
 mod table;
 mod tcp;
 mod vpp;
@@ -39,7 +42,7 @@ pub use deadlines::deadline_groups;
 pub struct Options {
     /// The heddle binary.
     pub heddle: PathBuf,
-    /// The names of the tables to measure; empty for all.
+    /// The names of the tables to measure; empty for all but `loss-free` and `shaper`.
     pub tables: Vec<String>,
     /// Use few, short repeats as a smoke test. The figures are then unreliable.
     pub quick: bool,
@@ -47,7 +50,8 @@ pub struct Options {
 
 impl Options {
     fn selects_table(&self, name: &str) -> bool {
-        self.tables.is_empty() || self.tables.iter().any(|table| table == name)
+        let is_default = self.tables.is_empty() && !ON_REQUEST.contains(&name);
+        is_default || self.tables.iter().any(|table| table == name)
     }
 }
 
@@ -89,8 +93,11 @@ type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and
 /// the measuring function.
-const BENCHMARKS: [(&str, &str, Measure); 16] = [
+const BENCHMARKS: [(&str, &str, Measure); 19] = [
     ("packets", "small packets, container to container", packets::measure),
+    ("loss-free", "loss-free rates, container to container", packets::measure_loss_free),
+    ("generators", "packet generators on one core", generators::measure),
+    ("shaper", "the throughput search on a shaper", shaper::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::measure_vip),
     ("published", "TCP through a published port", tcp::measure_dnat),
@@ -107,6 +114,9 @@ const BENCHMARKS: [(&str, &str, Measure); 16] = [
     ("changes", "changes, starts and memory", changes::measure),
     ("vpp", "the pipeline beside VPP", vpp::measure),
 ];
+
+/// The tables that are measured only if they are named, because their trials take long.
+const ON_REQUEST: [&str; 2] = ["loss-free", "shaper"];
 
 /// The names of the benchmarks that [`Options::tables`] can select.
 pub fn tables() -> impl Iterator<Item = &'static str> {

@@ -11,6 +11,7 @@ use crate::lab::peers::{BareForwarder, Interface, LinuxBridge, OpenVSwitch, Setu
 use crate::lab::vpp::VPP;
 use crate::lab::{Error, Result};
 use crate::pipeline::measure::on_core;
+use crate::search::CONFIRMING_TRIAL;
 use switches::{HEDDLE_BRIDGE, OVS_AF_XDP};
 use system::{BURST_FRAMES, FULL_LOAD, PARTIAL_LOSS, System};
 
@@ -123,7 +124,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          switch runs on core {worker}, with AF_XDP unless the row says otherwise; the Linux bridge \
          runs on the tester's core. A veth's receive path runs on the sender's core. Busy time is \
          measured while the switch drains a full queue, so the generator does not limit it. \
-         Latency is measured from a frame's scheduled send time."
+         Loss trials are short, so the zero-loss rate is not the loss-free rate of the table \
+         `loss-free`."
     ));
     for row in ROWS.iter().filter(|row| context.selection.includes(row.name)) {
         measure_row(context, table, row)?;
@@ -131,12 +133,44 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     Ok(())
 }
 
-fn measure_row(context: &Comparison<'_>, table: &mut Table<'_>, row: &Row) -> Result<()> {
+/// Measures the rates of [`Detail::LossFreeRates`] with the long trials of `heddle perf search`.
+pub(super) fn measure_loss_free(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
+    table.add_note(format!(
+        "The set-up is that of the table `packets`. The loss-free rate lost nothing in \
+         {CONFIRMING_TRIAL:?}. The other rates follow RFC 9971, with an exceed ratio of 50 %."
+    ));
+    let rows = ROWS.iter().filter(|row| row.detail >= Detail::LossFreeRates);
+    for row in rows.filter(|row| context.selection.includes(row.name)) {
+        let mut systems = start_systems(context, table, row)?;
+        on_core(context.cores[0], || {
+            for _ in 0..context.rounds(1) {
+                for system in &mut systems {
+                    system.measure_loss_free(context, table, row.name)?;
+                }
+                systems.reverse();
+            }
+            Ok::<_, Error>(())
+        })??;
+        systems.into_iter().try_for_each(System::close)?;
+    }
+    Ok(())
+}
+
+fn start_systems<'a>(
+    context: &'a Comparison<'a>,
+    table: &mut Table<'_>,
+    row: &Row,
+) -> Result<Vec<System<'a>>> {
     let mut systems = Vec::new();
     for (subject, traffic, _) in row.systems {
         let result = System::start(context, *subject, *traffic, row.frame_size);
         systems.extend(table.or_unavailable(&format!("{}, {}", subject.name(), row.name), result)?);
     }
+    Ok(systems)
+}
+
+fn measure_row(context: &Comparison<'_>, table: &mut Table<'_>, row: &Row) -> Result<()> {
+    let mut systems = start_systems(context, table, row)?;
     let Row { name, detail, .. } = *row;
     on_core(context.cores[0], || {
         for round in 0..context.rounds(ROUNDS) {

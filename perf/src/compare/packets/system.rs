@@ -29,6 +29,8 @@ const TRIAL: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_millis(2);
 /// The silence after which a queue is taken for empty.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(5);
+/// The precision of the searches.
+const SEARCH_WIDTH: f64 = 0.03;
 /// The queues that are drained per round.
 const DRAINS: usize = 5;
 /// A switch that loses less at full load could forward more than the generator sends.
@@ -127,6 +129,28 @@ impl<'a> System<'a> {
         context.cancel.check()
     }
 
+    /// Runs one search with long trials.
+    pub(super) fn measure_loss_free(
+        &mut self,
+        context: &Comparison<'_>,
+        table: &mut Table<'_>,
+        row: &str,
+    ) -> Result<()> {
+        context.show_progress(&format!("{row}: {}", self.name));
+        self.connection.rest(false)?;
+        let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
+        let run = trials.run(None, 2 * TRIAL);
+        let rates =
+            context.search_rates(&mut trials, run.sent as f64 / run.seconds, SEARCH_WIDTH)?;
+        table.add(row, self.name, rate_reading("loss-free rate", rates.loss_free));
+        table.add(row, self.name, rate_reading(ZERO_LOSS, rates.no_drop));
+        table.add(row, self.name, rate_reading(PARTIAL_LOSS, rates.partial_drop));
+        if let Some(limit) = rates.limit {
+            table.add_note(format!("{row}, {}: {limit}", self.name));
+        }
+        self.connection.rest(true)
+    }
+
     /// The forwarding thread's time per packet, with its rings and system calls. `None` if the
     /// switch has no such thread, or a short queue.
     fn busy_time(&mut self) -> Result<Option<f64>> {
@@ -154,11 +178,16 @@ impl<'a> System<'a> {
                 figure.disturbed = Some(disturbance_text(conditions.share));
             }
         }
-        let is_overloaded =
-            Spread::of(self.loss_ratios).is_some_and(|loss| loss.median >= MIN_OVERLOAD);
+        let is_overloaded = Spread::of(self.loss_ratios.iter().copied())
+            .is_some_and(|loss| loss.median >= MIN_OVERLOAD);
         if !is_overloaded && self.connection.worker().is_some() {
             table.add_note(format!("{row}: the generator limits the rates of {}.", self.name));
         }
+        self.close()
+    }
+
+    /// Releases the devices.
+    pub(super) fn close(mut self) -> Result<()> {
         self.connection.rest(false)?;
         self.tester.close()
     }
@@ -172,14 +201,9 @@ fn search_rates(
     full_rate: f64,
 ) -> Result<[f64; 2]> {
     const MIN_LOAD: f64 = 1e3;
-    let (width, trial) = if context.options.quick { (0.3, TRIAL / 10) } else { (0.03, TRIAL) };
-    let shorten = |goal| Goal {
-        width,
-        initial_trial: trial,
-        final_trial: trial,
-        duration_sum: trial,
-        ..goal
-    };
+    let (width, trial) =
+        if context.options.quick { (0.3, TRIAL / 10) } else { (SEARCH_WIDTH, TRIAL) };
+    let shorten = |goal: Goal| Goal { width, ..goal.with_single_trial(trial) };
     let search = Search {
         goals: [Goal::no_drop(), Goal::partial_drop()].map(shorten).to_vec(),
         min_load: MIN_LOAD,
@@ -187,7 +211,9 @@ fn search_rates(
         budget: 100 * trial,
     };
     let results = search.run(trials).map_err(|error| Error::Search(error.to_string()))?;
-    Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound)))
+    // The switch has had this much longer than the generator.
+    let stretch = (trial + MAX_DELAY).div_duration_f64(trial);
+    Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound / stretch)))
 }
 
 fn measure_latency(
