@@ -10,6 +10,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const README: &str = "README.md";
 const TWO_CARDS_PAGE: &str = "docs/guide/two-cards.md";
 const LINK_PAGE: &str = "docs/guide/encrypted-link.md";
+const MEASURING_PAGE: &str = "docs/guide/measuring.md";
 const VIP_PAGE: &str = "docs/guide/vip.md";
 
 #[test]
@@ -50,6 +51,12 @@ fn the_generator_measures_the_switch_without_cards() {
     let page = read(TWO_CARDS_PAGE);
     let (_, without_cards) = page.split_once("\n## Measure it").unwrap();
     assert_eq!(run_page(&testbed.hosts, without_cards), [6]);
+}
+
+#[test]
+fn the_generator_measures_the_switch_and_the_router_of_its_guide() {
+    let testbed = Testbed::<Lan<1>>::lan();
+    assert_eq!(run_page(&testbed.hosts, &read(MEASURING_PAGE)), [5, 1, 6, 1, 1]);
 }
 
 #[test]
