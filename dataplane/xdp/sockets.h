@@ -1,4 +1,4 @@
-/* Redirects heddle's frames to the AF_XDP socket of their receive queue, for both XDP programs. Without a socket they are
+/* Redirects heddle's frames to the AF_XDP socket of their receive queue, for all XDP programs. Without a socket they are
  * dropped, so that the host's stack does not answer them while heddle is down. */
 #pragma once
 

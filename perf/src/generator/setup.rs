@@ -111,6 +111,9 @@ pub enum SetupWarning {
         "the destination MAC address is a router's: the reverse direction needs --return-gateway"
     )]
     NoReturnGateway,
+    /// The longest frames exceed the MTU of this receiving device.
+    #[display("the frames exceed the MTU of {_0}: if it drops them, they count as lost")]
+    ReceiverMtu(String),
 }
 
 /// A tester with its devices.
@@ -161,8 +164,7 @@ impl<'a> Setup<'a> {
         let mut tester = Tester::with_workers(workers, self.more_cores, sinks);
         tester.receive();
         devices.cards.iter().try_for_each(|card| wait_for_link(card, cancel))?;
-        let fallbacks = devices.cards.iter().filter_map(|card| card.fallback.clone());
-        let warnings = fallbacks.map(SetupWarning::PacketSockets).collect();
+        let warnings = devices.cards.iter().flat_map(|card| card_warnings(card, &tester)).collect();
         let mut attached = Attached { tester, devices, responders: Vec::new(), warnings };
         receivers.into_iter().try_for_each(|hosts| hosts.prepare(&mut attached, cancel))?;
         Ok(attached)
@@ -275,6 +277,13 @@ impl Attached {
             self.warnings.push(SetupWarning::NoReturnGateway);
         }
     }
+}
+
+fn card_warnings(card: &Card, tester: &Tester) -> impl Iterator<Item = SetupWarning> {
+    let stream = card.receives.and_then(|direction| tester.stream(direction));
+    let is_too_long = stream.is_some_and(|stream| stream.longest_packet() > card.link.mtu as usize);
+    let mtu = is_too_long.then(|| SetupWarning::ReceiverMtu(card.link.name.clone()));
+    card.fallback.clone().map(SetupWarning::PacketSockets).into_iter().chain(mtu)
 }
 
 /// The learning frames of a direction that ends at a card with this MAC address.

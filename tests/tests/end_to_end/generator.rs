@@ -309,7 +309,7 @@ fn rates_in_percent_count_the_whole_frame_on_the_wire() {
 }
 
 #[test]
-fn options_without_effect_get_a_warning() {
+fn options_that_cannot_work_get_a_warning() {
     let cables = Cables::bridged(1);
     let replay = write_capture(&cables, &[raw::test_frame([[2; 6]; 2], 1, &[])]);
     let send_only = "gen --to t0 --destination-mac 02:00:00:00:00:67 --count 1";
@@ -318,6 +318,7 @@ fn options_without_effect_get_a_warning() {
         ("--link-speed 1Gbps", "--link-speed has no effect"),
         ("--outer-port 67", "--outer-port has no effect without --vxlan"),
         ("--sources 7 --flows 3", "3 flows use only 3 of 7 addresses"),
+        ("--from t1 --size 1515", "exceed the MTU of t1"),
         ("--engine memory", "--to has no effect with --engine memory"),
         (&format!("{replay} --vlan 7"), "--vlan has no effect with --replay"),
     ] {
