@@ -78,6 +78,8 @@ pub(super) struct CardCounters {
     pub(super) missed: u64,
     /// Frames that were left to the host.
     pub(super) passed: u64,
+    /// How often the link has gone down; `None` if the device is gone.
+    pub(super) carrier_losses: Option<u32>,
 }
 
 impl Card {
@@ -146,7 +148,7 @@ impl Card {
 
     /// Reads the counters. Those of a device that is gone are zero.
     pub(super) fn counters(&self) -> CardCounters {
-        let (unsent, overruns) = self.driver_drops().unwrap_or_default();
+        let driver = self.netns.run(|| self.driver_counters()).ok().flatten().unwrap_or_default();
         let program = self.selector.as_ref().and_then(|selector| selector.counters().ok());
         let program = program.unwrap_or_default();
         let port_drops = |reason| -> u64 {
@@ -157,22 +159,22 @@ impl Card {
             Some(_) => self.meters.iter().map(|meter| meter.read().lost()).sum(),
             None => port_drops(drops::QUEUE_FULL),
         };
-        let missed = overruns + program.unserved + socket_drops + port_drops(drops::NO_MEMORY);
-        CardCounters { unsent, missed, passed: program.passed }
+        let missed = driver.missed + program.unserved + socket_drops + port_drops(drops::NO_MEMORY);
+        CardCounters { missed, passed: program.passed, ..driver }
     }
 
-    /// The frames that the driver dropped on sending and on receiving. `None` for a virtual device
-    /// such as a veth or a TAP, whose transmit drops are those of its peer's receive queue.
-    fn driver_drops(&self) -> Option<(u64, u64)> {
-        if self.link.kind.is_some() {
-            return None;
+    /// The counters of the driver alone. Call it in the device's namespace.
+    fn driver_counters(&self) -> Option<CardCounters> {
+        let Link { index, name, kind, .. } = &self.link;
+        let mut netlink = Netlink::open().ok()?;
+        let carrier_losses = netlink.carrier_losses(*index).ok();
+        let mut counters = CardCounters { carrier_losses, ..CardCounters::default() };
+        // The transmit drops of a veth or a TAP are those of its peer's receive queue.
+        if kind.is_none() {
+            counters.unsent = netlink.transmit_drops(name).ok()?;
+            counters.missed = netlink.receive_overruns(*index).ok()?;
         }
-        let read = || {
-            let mut netlink = Netlink::open().ok()?;
-            let unsent = netlink.transmit_drops(&self.link.name).ok()?;
-            Some((unsent, netlink.receive_overruns(self.link.index).ok()?))
-        };
-        self.netns.run(read).ok()?
+        Some(counters)
     }
 
     fn open_xdp_ports(

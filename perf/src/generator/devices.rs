@@ -188,6 +188,9 @@ impl OpenDevices {
         let mut counts = [DeviceCounts::default(); 2];
         for (card, before) in self.cards.iter().zip(before) {
             let now = card.counters();
+            for direction in card.sends.into_iter().chain(card.receives) {
+                counts[direction].has_link_failed |= now.carrier_losses != before.carrier_losses;
+            }
             if let Some(direction) = card.sends {
                 counts[direction].unsent = now.unsent.saturating_sub(before.unsent);
             }

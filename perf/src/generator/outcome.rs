@@ -27,6 +27,8 @@ pub struct Outcome {
     pub seconds: f64,
     /// Whether the trial was cancelled before it had sent all frames.
     pub is_interrupted: bool,
+    /// Whether a link of the tester went down during the trial.
+    pub has_link_failed: bool,
     /// The most frames by which the sender was behind its schedule. It then sends faster than the
     /// rate until it has caught up.
     pub longest_backlog: u64,
@@ -97,6 +99,7 @@ pub(super) struct DeviceCounts {
     pub(super) foreign: u64,
     /// Frames that reached the reflector.
     pub(super) at_reflector: Option<u64>,
+    pub(super) has_link_failed: bool,
 }
 
 impl Outcome {
@@ -143,6 +146,7 @@ impl Outcome {
             oversized: offered.oversized,
             seconds: offered.seconds,
             is_interrupted: offered.is_interrupted,
+            has_link_failed: devices.has_link_failed,
             longest_backlog: offered.longest_backlog,
             conditions: counts.conditions,
             has_receiver,
@@ -265,7 +269,8 @@ mod tests {
             let mut tally = Tally { late, beyond_window, ..tally(received) };
             tally.arrivals.corrupt = corrupt;
             let at_reflector = Some(at_reflector);
-            let outcome = outcome(sent, tally, DeviceCounts { unsent, missed, foreign: 0, at_reflector });
+            let devices = DeviceCounts { unsent, missed, at_reflector, ..DeviceCounts::default() };
+            let outcome = outcome(sent, tally, devices);
             let Outcome { sent, received, corrupted, late, lost, .. } = outcome;
             prop_assert_eq!(sent, received + corrupted + late + lost);
             prop_assert!(outcome.forward_lost <= Some(lost) && sent <= outcome.asked);

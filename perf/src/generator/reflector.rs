@@ -1,7 +1,7 @@
 //! The reflector (`heddle perf reflect`), which returns a generator's frames from a second machine
 //! and counts them, and the generator's side of its protocol.
 //!
-//! A trial starts with [`Control::Open`] and ends with [`Control::Query`]. Both are frames of the
+//! A trial starts with `Control::Open` and ends with `Control::Query`. Both are frames of the
 //! stream's own flow, so they take the same path. The reflector swaps addresses and ports, which
 //! changes no checksum.
 

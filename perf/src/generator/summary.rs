@@ -87,6 +87,9 @@ impl Outcome {
     fn uncertainties(&self) -> Vec<String> {
         let Self { missed, beyond_window, longest_backlog, .. } = self;
         let mut reasons = Vec::new();
+        if self.has_link_failed {
+            reasons.push("a link of the tester went down during the run".to_owned());
+        }
         if *missed > 0 {
             reasons.push(format!(
                 "{missed} of the received frames were dropped by the tester and not verified"

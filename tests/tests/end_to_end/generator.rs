@@ -146,6 +146,17 @@ fn frames_that_the_tester_drops_are_marked_and_not_lost() {
 }
 
 #[test]
+fn a_link_that_fails_marks_the_result() {
+    let cables = Cables::bridged(1);
+    let arguments = format!("{CARDS} {ENDLESS} --drain 10ms --late-wait 0s");
+    let generator = Generator::start_sending(&cables, &arguments, ("d0", 67));
+    cables.tester.exec("ip link del t1");
+    let report = generator.interrupt();
+    let mark = figures(&report, "lost").find_map(|figure| figure.disturbed.as_deref());
+    assert_contains(mark.unwrap(), "link");
+}
+
+#[test]
 fn a_login_survives_and_any_signal_leaves_the_cards_as_they_were() {
     let cables = Cables::bridged(1);
     add_addresses(&cables.device, "br0", &[ip("192.0.2.1")]);
