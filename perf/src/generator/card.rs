@@ -169,10 +169,14 @@ impl Card {
         let mut netlink = Netlink::open().ok()?;
         let carrier_losses = netlink.carrier_losses(*index).ok();
         let mut counters = CardCounters { carrier_losses, ..CardCounters::default() };
-        // The transmit drops of a veth or a TAP are those of its peer's receive queue.
-        if kind.is_none() {
-            counters.unsent = netlink.transmit_drops(name).ok()?;
-            counters.missed = netlink.receive_overruns(*index).ok()?;
+        match kind.as_deref() {
+            None => {
+                counters.unsent = netlink.transmit_drops(name).ok()?;
+                counters.missed = netlink.receive_overruns(*index).ok()?;
+            }
+            // A veth counts the frames that it does not accept as its peer's transmit drops.
+            Some("veth") => counters.missed = netlink.peer_transmit_drops(*index).unwrap_or(0),
+            Some(_) => {}
         }
         Some(counters)
     }

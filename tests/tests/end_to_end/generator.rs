@@ -146,14 +146,25 @@ fn frames_that_the_tester_drops_are_marked_and_not_lost() {
 }
 
 #[test]
-fn a_link_that_fails_marks_the_result() {
+fn frames_that_the_testers_veth_refuses_are_not_lost() {
     let cables = Cables::bridged(1);
-    let arguments = format!("{CARDS} {ENDLESS} --drain 10ms --late-wait 0s");
-    let generator = Generator::start_sending(&cables, &arguments, ("d0", 67));
-    cables.tester.exec("ip link del t1");
-    let report = generator.interrupt();
-    let mark = figures(&report, "lost").find_map(|figure| figure.disturbed.as_deref());
-    assert_contains(mark.unwrap(), "link");
+    cables.tester.exec("ip link set t1 mtu 1000");
+    let report = run(&cables, "--count 67 --size 1400 --drain 10ms --late-wait 0s");
+    assert_eq!(counts(&report, "missed by the tester"), [67], "{report}");
+    assert_eq!(counts(&report, "lost"), [0], "{report}");
+}
+
+#[test]
+fn a_link_that_fails_marks_the_result() {
+    for fault in ["ip link del d1", "ip link set d1 down && ip link set d1 up"] {
+        let cables = Cables::bridged(1);
+        let arguments = format!("{CARDS} {ENDLESS} --drain 10ms --late-wait 0s");
+        let generator = Generator::start_sending(&cables, &arguments, ("d0", 67));
+        cables.device.sh(fault);
+        let report = generator.interrupt();
+        let mark = figures(&report, "lost").find_map(|figure| figure.disturbed.as_deref());
+        assert_contains(mark.unwrap_or_default(), "link");
+    }
 }
 
 #[test]

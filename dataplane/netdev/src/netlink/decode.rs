@@ -12,7 +12,7 @@ use super::raw::{Attributes, RawMessage, attribute};
 /// The length of `struct nlmsghdr`.
 const NETLINK_HEADER_LEN: usize = 16;
 /// The attributes of a link that heddle reads. The others make up nine tenths of a message.
-const LINK_ATTRIBUTES: [u16; 12] = [
+const LINK_ATTRIBUTES: [u16; 13] = [
     libc::IFLA_ADDRESS,
     libc::IFLA_IFNAME,
     libc::IFLA_MTU,
@@ -25,6 +25,7 @@ const LINK_ATTRIBUTES: [u16; 12] = [
     libc::IFLA_NUM_RX_QUEUES,
     libc::IFLA_LINK_NETNSID,
     libc::IFLA_XDP,
+    libc::IFLA_CARRIER_DOWN_COUNT,
 ];
 
 type Decoded<M> = Result<NetlinkMessage<M>, DecodeError>;

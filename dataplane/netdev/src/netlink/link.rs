@@ -75,12 +75,27 @@ impl Netlink {
 
     /// The device's count of dropped outgoing packets (`tx_dropped`).
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
-        let attributes = self.query_link_message(0, Some(name))?.attributes;
-        let drops = attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
-            _ => None,
-        });
-        Ok(drops.unwrap_or(0))
+        Ok(transmit_drops_of(&self.query_link_message(0, Some(name))?))
+    }
+
+    /// The `tx_dropped` of a veth's peer, in any namespace: the frames that the veth did not accept.
+    pub fn peer_transmit_drops(&mut self, index: u32) -> Result<u64, Error> {
+        let mut request = link_message(index, Vec::new());
+        for attribute in self.query_link_message(index, None)?.attributes {
+            match attribute {
+                LinkAttribute::Link(peer) => request.header.index = peer,
+                LinkAttribute::LinkNetNsId(id) => {
+                    request.attributes.push(LinkAttribute::IfNetnsId(id))
+                }
+                _ => {}
+            }
+        }
+        let context =
+            Context { operation: "look up the peer of", device: &format!("device {index}") };
+        match self.query(context, GetLink(request))? {
+            Some(NewLink(peer)) => Ok(transmit_drops_of(&peer)),
+            _ => Err(context.decode_error("the reply contains no device")),
+        }
     }
 
     /// The received frames that the device dropped for lack of buffers (`rx_missed_errors`,
@@ -413,6 +428,14 @@ fn parse_link(message: LinkMessage) -> Link {
         }
     }
     link
+}
+
+fn transmit_drops_of(message: &LinkMessage) -> u64 {
+    let drops = message.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
+        _ => None,
+    });
+    drops.unwrap_or(0)
 }
 
 fn is_bridged_macvlan(message: &LinkMessage) -> bool {
