@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
@@ -13,6 +15,7 @@ use super::flows::{AddressRange, Order};
 use super::frame::Transport;
 use super::stream::StreamSpec;
 use super::tester::Amount;
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// pktgen's directory for the calling thread's network namespace.
 pub const ROOT: &str = "/proc/thread-self/net/pktgen";
@@ -42,10 +45,22 @@ pub struct Sent {
 /// pktgen's frames have no stamp, so a sink can only count them.
 pub fn run(
     root: &Path,
+    target: (&str, usize),
+    spec: &StreamSpec,
+    rate: Option<f64>,
+    amount: Amount,
+) -> Result<Sent, KernelError> {
+    run_until(root, target, spec, rate, amount, &Cancel::new())
+}
+
+/// Like [`run`], and stops early if `cancel` is set.
+pub fn run_until(
+    root: &Path,
     (device, core): (&str, usize),
     spec: &StreamSpec,
     rate: Option<f64>,
     amount: Amount,
+    cancel: &Cancel,
 ) -> Result<Sent, KernelError> {
     if !root.join("pgctrl").exists() {
         return Err(KernelError::NotThere);
@@ -55,22 +70,38 @@ pub fn run(
     write_command(&kthread, "rem_device_all")?;
     write_command(&kthread, &format!("add_device {device}"))?;
     let path = root.join(device);
-    commands.iter().try_for_each(|line| write_command(&path, line))?;
-    let pgctrl = &root.join("pgctrl");
-    thread::scope(|scope| {
-        if let Amount::Time(time) = amount {
-            scope.spawn(move || {
-                thread::sleep(time);
-                // This fails only if pktgen has already finished.
-                let _ = write_command(pgctrl, "stop");
-            });
-        }
-        // The write blocks until all frames are sent or pktgen is stopped.
-        write_command(pgctrl, "start")
-    })?;
+    let configured = commands.iter().try_for_each(|line| write_command(&path, line));
+    let result = configured.and_then(|()| send(&root.join("pgctrl"), amount, cancel));
     let status = fs::read_to_string(&path).unwrap_or_default();
-    write_command(&kthread, "rem_device_all")?;
+    result.and(write_command(&kthread, "rem_device_all"))?;
     Ok(Sent { frames: field(&status, "pkts-sofar:"), errors: field(&status, "errors:") })
+}
+
+fn send(pgctrl: &Path, amount: Amount, cancel: &Cancel) -> Result<(), KernelError> {
+    let (running, ended) = mpsc::channel::<()>();
+    thread::scope(|scope| {
+        scope.spawn(move || stop_when_due(pgctrl, amount, cancel, &ended));
+        // The write blocks until all frames are sent or pktgen is stopped.
+        let result = write_command(pgctrl, "start");
+        drop(running);
+        result
+    })
+}
+
+/// Stops pktgen after the run's time or a cancellation. The command is repeated until the sender of
+/// `ended` is dropped, because it has no effect before the start.
+fn stop_when_due(pgctrl: &Path, amount: Amount, cancel: &Cancel, ended: &Receiver<()>) {
+    let started = Instant::now();
+    let time = if let Amount::Time(time) = amount { time } else { Duration::MAX };
+    let mut wait = time.min(CANCEL_POLL_INTERVAL);
+    while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
+        wait = time.saturating_sub(started.elapsed()).min(CANCEL_POLL_INTERVAL);
+        if wait.is_zero() || cancel.is_cancelled() {
+            // This fails only if pktgen has already finished.
+            let _ = write_command(pgctrl, "stop");
+            wait = CANCEL_POLL_INTERVAL;
+        }
+    }
 }
 
 fn write_command(path: &Path, line: &str) -> Result<(), KernelError> {
@@ -103,8 +134,7 @@ fn device_commands(
     let mut commands = vec![
         format!("count {count}"),
         "clone_skb 0".to_owned(),
-        // pktgen's size includes the FCS.
-        format!("pkt_size {}", u32::from(sizes[0].0) + 4),
+        format!("pkt_size {}", sizes[0].0),
         format!("src_mac {}", flows.sources.mac),
         format!("dst_mac {}", flows.destinations.mac),
         format!("udp_dst_min {}", flows.port),
@@ -113,8 +143,8 @@ fn device_commands(
         // The bound is exclusive, and pktgen stores it in 16 bits.
         format!("udp_src_max {}", 1024 + flows.count.min(64_511)),
     ];
-    commands.extend(range_commands("src", &flows.sources));
-    commands.extend(range_commands("dst", &flows.destinations));
+    commands.extend(range_commands("src", &flows.sources, flows.order));
+    commands.extend(range_commands("dst", &flows.destinations, flows.order));
     commands.extend(rate.map(|rate| format!("ratep {rate:.0}")));
     commands.extend(tags.first().map(|tag| format!("vlan_id {}", tag.vid())));
     if flows.order == Order::Uniform {
@@ -125,10 +155,12 @@ fn device_commands(
 }
 
 /// The commands for an address range. `side` is `src` or `dst`.
-fn range_commands(side: &str, hosts: &AddressRange) -> Vec<String> {
+fn range_commands(side: &str, hosts: &AddressRange, order: Order) -> Vec<String> {
     match hosts.address {
         IpAddr::V4(first) => {
-            let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(hosts.count - 1));
+            // pktgen's maximum is inclusive in sequence, and exclusive at random.
+            let span = hosts.count.saturating_sub((order != Order::Uniform).into());
+            let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(span));
             vec![format!("{side}_min {first}"), format!("{side}_max {last}")]
         }
         IpAddr::V6(address) => vec![format!("{side}6 {address}")],
@@ -166,11 +198,31 @@ mod tests {
         assert_eq!(read_file("pgctrl"), "start\n");
         let device_file = read_file("eth0");
         let expected =
-            ["count 257", "pkt_size 64", "src_max 10.0.9.3", "dst_min 10.0.9.101", "ratep 100000"];
+            ["count 257", "pkt_size 60", "src_max 10.0.9.4", "dst_min 10.0.9.101", "ratep 100000"];
         assert!(
             expected.iter().all(|line| device_file.lines().any(|status| status == *line)),
             "{device_file}"
         );
+    }
+
+    #[test]
+    fn pktgen_is_stopped_after_its_time_or_a_cancellation() {
+        let cancelled = Cancel::new();
+        cancelled.cancel();
+        let short = Amount::Time(Duration::from_millis(1));
+        for (amount, cancel) in [(Amount::Frames(67), cancelled), (short, Cancel::new())] {
+            let pgctrl = tempfile::NamedTempFile::new().unwrap();
+            let (path, (running, ended)) = (pgctrl.path().to_owned(), mpsc::channel());
+            let stopper = thread::spawn(move || stop_when_due(&path, amount, &cancel, &ended));
+            let is_stopped = || fs::read_to_string(&pgctrl).unwrap().starts_with("stop\n");
+            let started = Instant::now();
+            while !is_stopped() {
+                assert!(started.elapsed() < Duration::from_secs(15), "{amount:?}");
+                thread::sleep(Duration::from_millis(5));
+            }
+            drop(running);
+            stopper.join().unwrap();
+        }
     }
 
     #[test]

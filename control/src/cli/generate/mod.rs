@@ -183,9 +183,10 @@ impl Generate {
         let amount = self.amount().unwrap_or(Amount::Time(DEFAULT_DURATION));
         let target = (&*device.name, devices.first_core()?);
         // A signal must not end the process before it has removed the device from pktgen.
-        cancel_on_signals()?;
-        let totals =
-            device.netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), target, &spec, rate, amount));
+        let cancel = cancel_on_signals()?;
+        let totals = device
+            .netns
+            .run(|| pktgen::run_until(pktgen::ROOT.as_ref(), target, &spec, rate, amount, &cancel));
         let totals = totals.map_err(Failure::from_error)?.map_err(Failure::from_error)?;
         print(format!("{} frames sent, {} rejected by the device", totals.frames, totals.errors))
     }
