@@ -25,6 +25,10 @@ const QUICK_TRIAL: Duration = Duration::from_millis(10);
 const QUICK_WIDTH: f64 = 0.3;
 
 impl Comparison<'_> {
+    pub(super) fn confirming_trial(&self) -> Duration {
+        if self.options.quick { QUICK_TRIAL } else { CONFIRMING_TRIAL }
+    }
+
     /// Searches with the default goals and trials, up to `max_load` frames per second.
     pub(super) fn search_rates(
         &self,
@@ -33,15 +37,13 @@ impl Comparison<'_> {
         width: f64,
     ) -> Result<FoundRates> {
         let mut goals = [Goal::no_drop(), Goal::partial_drop()].map(|goal| Goal { width, ..goal });
-        let mut confirming_trial = CONFIRMING_TRIAL;
         if self.options.quick {
             goals = goals
                 .map(|goal| Goal { width: QUICK_WIDTH, ..goal.with_single_trial(QUICK_TRIAL) });
-            confirming_trial = QUICK_TRIAL;
         }
         let max_load = max_load.max(2.0 * MIN_LOAD);
         let search = Search { goals: goals.to_vec(), min_load: MIN_LOAD, max_load, budget: BUDGET };
-        let rates = trials.search(&RateSearch::new(search, confirming_trial));
+        let rates = trials.search(&RateSearch::new(search, self.confirming_trial()));
         self.cancel.check()?;
         let rates = rates.map_err(|error| Error::Search(error.to_string()))?;
         let lower_bound =

@@ -25,6 +25,11 @@ const WIDTH: f64 = 0.01;
 const MAX_ERROR_PERCENT: f64 = 2.0;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
+    table.add_note(format!(
+        "Frames have {FRAME_SIZE} bytes, and confirming trials last {:?}. The rate with 0.5 % loss \
+         is compared after that loss.",
+        context.confirming_trial()
+    ));
     for (rate, queue_ms) in SHAPERS {
         let row = format!("{rate} frames/s, queue of {queue_ms} ms");
         context.show_progress(&row);

@@ -129,6 +129,18 @@ fn compare_writes_a_report_with_all_available_baselines() {
 }
 
 #[test]
+fn the_benchmarks_of_the_generator_and_the_search_run() {
+    let _lock = TestLock::acquire();
+    let mut arguments = "compare generators shaper loss-free --quick --json --rows".to_args();
+    arguments.push("virtual IP");
+    let report = perf_report(&arguments[..]);
+    assert!(measurement(&report, "send rate") > 0.0, "{report}");
+    for quantity in ["loss-free rate", "error of the loss-free rate"] {
+        assert!(measurement(&report, quantity).is_finite(), "{report}");
+    }
+}
+
+#[test]
 #[ignore = "starts four engines; the step docker-slow runs it"]
 fn every_workload_is_compared_with_dockers_own_drivers() {
     let _lock = TestLock::acquire();

@@ -11,7 +11,6 @@ use crate::lab::peers::{BareForwarder, Interface, LinuxBridge, OpenVSwitch, Setu
 use crate::lab::vpp::VPP;
 use crate::lab::{Error, Result};
 use crate::pipeline::measure::on_core;
-use crate::search::CONFIRMING_TRIAL;
 use switches::{HEDDLE_BRIDGE, OVS_AF_XDP};
 use system::{BURST_FRAMES, FULL_LOAD, PARTIAL_LOSS, System};
 
@@ -136,8 +135,9 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 /// Measures the rates of [`Detail::LossFreeRates`] with the long trials of `heddle perf search`.
 pub(super) fn measure_loss_free(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
     table.add_note(format!(
-        "The set-up is that of the table `packets`. The loss-free rate lost nothing in \
-         {CONFIRMING_TRIAL:?}. The other rates follow RFC 9971, with an exceed ratio of 50 %."
+        "The set-up is that of the table `packets`. The loss-free rate lost nothing in {:?}. The \
+         other rates follow RFC 9971, with an exceed ratio of 50 %.",
+        context.confirming_trial()
     ));
     let rows = ROWS.iter().filter(|row| row.detail >= Detail::LossFreeRates);
     for row in rows.filter(|row| context.selection.includes(row.name)) {
