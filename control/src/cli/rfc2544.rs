@@ -102,7 +102,8 @@ impl Rfc2544Args {
 fn streams(spec: &StreamSpec) -> Result<BTreeMap<u16, Stream>, Failure> {
     let build = |&(size, _): &(u16, f64)| {
         let stream = stream_of(spec, size, random_run_id());
-        stream.map_err(|error| Failure::wrong(format!("{size} bytes with FCS: {error}")))
+        stream
+            .map_err(|error| Failure::wrong(format!("frame size {size}: without the FCS, {error}")))
     };
     spec.sizes.iter().map(build).collect()
 }

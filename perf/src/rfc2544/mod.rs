@@ -119,12 +119,16 @@ impl Procedure {
     }
 
     /// Lowers the load in steps of 10 % until two successive trials lose nothing (section 26.3).
+    /// There is no trial if the tester cannot send these frames at all.
     fn measure_loss(
         &self,
         max_load: f64,
         recorder: &mut Recorder<'_, impl Meter>,
     ) -> Result<Vec<LossTrial>, Interrupted> {
         let probe = recorder.measure_long(max_load, self.short_trial())?;
+        if probe.sent == 0 {
+            return Ok(Vec::new());
+        }
         let sustained = (probe.offered_load() * SUSTAINED_SHARE).max(self.min_load);
         let first_load = if probe.is_offered() { max_load } else { sustained };
         let mut trials: Vec<LossTrial> = Vec::new();

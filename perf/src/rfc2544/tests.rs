@@ -95,3 +95,9 @@ fn a_device_that_forwards_nothing_gets_a_valid_report() {
     assert!(serde_json::from_str::<Document>(&document.json()).is_ok());
     assert!(!report.html(&document).contains("NaN"));
 }
+
+#[test]
+fn frames_that_cannot_be_sent_have_no_loss_rate() {
+    let report = report(1, SimulatedPath { send_limit: 0.0, ..SimulatedPath::shaper(1e9) });
+    assert!(report.rows.iter().all(|row| row.loss_trials.is_empty() && row.remark().is_some()));
+}

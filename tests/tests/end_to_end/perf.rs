@@ -129,6 +129,7 @@ fn compare_writes_a_report_with_all_available_baselines() {
 }
 
 #[test]
+#[ignore = "overloads two cores for seconds; the step benchmarks runs it"]
 fn the_benchmarks_of_the_generator_and_the_search_run() {
     let _lock = TestLock::acquire();
     let mut arguments = "compare generators shaper loss-free --quick --json --rows".to_args();
