@@ -87,6 +87,7 @@ impl Trials<'_> {
             intended: outcome.asked,
             sent: outcome.sent,
             is_oversized: outcome.oversized > 0,
+            has_link_failed: outcome.has_link_failed,
             received: outcome.received - outcome.missed,
             missed: outcome.missed,
             queue_growth: outcome.queue_growth,

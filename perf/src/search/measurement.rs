@@ -38,6 +38,8 @@ pub(crate) struct Measurement {
     pub sent: u64,
     /// Whether frames were not sent because they exceed the MTU.
     pub is_oversized: bool,
+    /// Whether a link of the tester went down.
+    pub has_link_failed: bool,
     /// Frames that arrived intact, each counted once.
     pub received: u64,
     /// Frames that reached the tester, which dropped them.
@@ -66,6 +68,8 @@ pub(crate) enum TesterFault {
     TooSlow,
     #[display("could not send frames that exceed its MTU")]
     Oversized,
+    #[display("lost a link")]
+    LinkDown,
     #[display("dropped frames that the device had forwarded")]
     Dropped,
     #[display("stalled for too long")]
@@ -129,6 +133,8 @@ impl Measurement {
         let excess = (self.device_lost() + queued) as f64 - loss_ratio * self.sent as f64;
         if !self.exceeds(loss_ratio) {
             None
+        } else if self.has_link_failed {
+            Some(TesterFault::LinkDown)
         } else if excess > 0.0 {
             let is_explained = self.has_long_stall() && excess <= self.overdue_frames();
             is_explained.then_some(TesterFault::Stalled)
@@ -200,6 +206,7 @@ mod tests {
         intended: 100_000,
         sent: 100_000,
         is_oversized: false,
+        has_link_failed: false,
         received: 100_000,
         missed: 0,
         queue_growth: Duration::ZERO,
@@ -217,6 +224,8 @@ mod tests {
         let both = Measurement { missed: 999, ..dropping };
         assert_eq!(both.tester_fault(0.0), None);
         assert_eq!(both.tester_fault(0.005), Some(TesterFault::Dropped));
+        let unplugged = Measurement { has_link_failed: true, ..both };
+        assert_eq!(unplugged.tester_fault(0.0), Some(TesterFault::LinkDown));
         assert_eq!(CLEAN.tester_fault(0.0), None);
     }
 

@@ -136,6 +136,7 @@ impl Meter for SimulatedPath {
             intended: frames(load, duration),
             sent,
             is_oversized: false,
+            has_link_failed: false,
             received,
             missed: arrived - received,
             queue_growth,
