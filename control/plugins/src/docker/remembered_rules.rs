@@ -163,7 +163,9 @@ impl RememberedRules {
 
     /// All attachments, each with its network's name.
     pub(super) fn attachments(&self) -> Vec<(String, Attachment)> {
-        self.containers.borrow().values().cloned().flatten().collect()
+        let containers = self.containers.borrow();
+        let attachments = containers.values().flatten();
+        attachments.map(|(network, attachment)| (network.clone(), attachment.clone())).collect()
     }
 
     fn save(&self) {
