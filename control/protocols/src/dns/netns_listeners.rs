@@ -245,6 +245,11 @@ impl NetnsListeners {
         };
     }
 
+    /// The names of the engine's endpoints in the namespace with these paths.
+    pub(super) fn engine_endpoints_in(&self, paths: &[String]) -> impl Iterator<Item = &String> {
+        paths.iter().filter_map(|path| self.engine_endpoints.get(path)).flat_map(BTreeMap::keys)
+    }
+
     /// Whether a scan is needed to apply a change, or to open more listeners.
     pub(super) fn is_behind(&self) -> bool {
         self.next_deadline() == Some(Duration::ZERO)

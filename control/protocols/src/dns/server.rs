@@ -413,7 +413,16 @@ impl Server {
                 let Some(listener) = self.listeners.find(number) else {
                     return self.counters.lost.add(1);
                 };
-                self.access.lock().querier_in(&listener.paths)
+                let mut querier = self.access.lock().querier_in(&listener.paths);
+                // A listener outlasts the container's rules or observation, and needs its `--dns`.
+                if querier.containers.is_empty() {
+                    let endpoints = self.listeners.engine_endpoints_in(&listener.paths);
+                    let model = self.zones.model();
+                    querier
+                        .containers
+                        .extend(endpoints.filter_map(|name| model.container(name)).cloned());
+                }
+                querier
             }
         };
         let engine_reach = match client {
