@@ -30,6 +30,7 @@ mod neighbors;
 mod outcome;
 pub mod pace;
 pub mod pktgen;
+mod queue_growth;
 pub mod reflector;
 pub mod replay;
 mod sender;

@@ -139,7 +139,6 @@ impl Outcome {
         let missing = if has_receiver { sent - tally.accounted() } else { 0 };
         let missed = devices.missed.min(missing);
         let lost = missing - missed;
-        let final_min_latency = tally.final_min_latency.unwrap_or(0);
         Self {
             asked: offered.asked.max(sent),
             sent,
@@ -162,7 +161,7 @@ impl Outcome {
             beyond_window: tally.beyond_window,
             missed,
             foreign: tally.arrivals.foreign + devices.foreign,
-            queue_growth: to_duration(final_min_latency.saturating_sub(tally.latencies.min())),
+            queue_growth: to_duration(tally.queue_growth.cycles()),
             latencies: tally.latencies,
         }
     }

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::fingerprint::{Match, Outstanding};
 use super::integrity::Headers;
+use super::queue_growth::{QueueGrowth, Sample};
 use super::stamp::{Control, Instant, Signature, Stamp};
 use super::window::{Arrival, Window};
 
@@ -42,8 +43,7 @@ pub(super) struct Tally {
     /// The received or late frames that may be duplicates.
     pub(super) beyond_window: u64,
     pub(super) latencies: Histogram<u64>,
-    /// The lowest latency among the frames of the trial's final part, in cycles.
-    pub(super) final_min_latency: Option<u64>,
+    pub(super) queue_growth: QueueGrowth,
 }
 
 /// The control frames that have arrived since they were last taken.
@@ -68,7 +68,7 @@ pub struct Sink {
     expected: Expected,
     tally: Tally,
     control: ControlFrames,
-    /// The send time from which frames count for [`Tally::final_min_latency`].
+    /// The start of the trial's final part, by send time.
     final_part: Instant,
     /// The buffer for one segment of a packet that GRO has merged.
     segment: Vec<u8>,
@@ -251,10 +251,10 @@ impl Sink {
     fn count_intact(&mut self, frame: &[u8], stamp: Option<Stamp>, time: ArrivalTime) {
         let tally = &mut self.tally;
         let latency = stamp.map(|stamp| time.now.since(stamp.time));
-        if let Some(latency) = latency
-            && time.now.0.saturating_sub(latency) >= self.final_part.0
-        {
-            tally.final_min_latency = Some(latency.min(tally.final_min_latency.unwrap_or(latency)));
+        if let Some((stamp, latency)) = stamp.zip(latency) {
+            let is_in_final_part = time.now.0.saturating_sub(latency) >= self.final_part.0;
+            let time_stamp = stamp.time.get();
+            tally.queue_growth.record(Sample { time_stamp, latency, is_in_final_part });
         }
         if time.is_late {
             tally.late += 1;
@@ -277,7 +277,7 @@ impl Tally {
             late: 0,
             beyond_window: 0,
             latencies: latencies.unwrap_or_else(|_| unreachable!("the bounds are possible ones")),
-            final_min_latency: None,
+            queue_growth: QueueGrowth::default(),
         }
     }
 
