@@ -78,7 +78,7 @@ pub struct Segmentation {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum IpFields {
+pub(crate) enum IpFields {
     V4 {
         /// The IPv4 ID of the first segment, which is incremented for each further one.
         identification: u16,
@@ -107,9 +107,19 @@ impl Segmentation {
             return Err(SegmentationError::NotSuper);
         }
         let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
-        check_protocol(offload.gso, &layers)?;
-        check_checksum(offload, &layers)?;
-        let (l4_fields, header) = TransportFields::parse(frame, &layers)?;
+        Self::plan_layers(frame, &layers, offload)
+    }
+
+    /// Plans the segmentation of the IP packet at `layers`. Each segment repeats all that precedes it.
+    #[inline(always)]
+    pub(crate) fn plan_layers(
+        frame: &[u8],
+        layers: &Layers,
+        offload: Offload,
+    ) -> Result<Self, SegmentationError> {
+        check_protocol(offload.gso, layers)?;
+        check_checksum(offload, layers)?;
+        let (l4_fields, header) = TransportFields::parse(frame, layers)?;
         let payload_start = layers.l4 + header;
         let gso_size = usize::from(offload.gso_size);
         if gso_size == 0 {
@@ -119,7 +129,7 @@ impl Segmentation {
             return Err(SegmentationError::Empty);
         }
         Ok(Self {
-            ip_fields: IpFields::parse(frame, &layers)?,
+            ip_fields: IpFields::parse(frame, layers)?,
             l4_fields,
             l3: layers.l3,
             l4: layers.l4,
@@ -233,7 +243,7 @@ struct Position {
 }
 
 impl IpFields {
-    fn parse(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
+    pub(crate) fn parse(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
         if layers.version == Version::V6 {
             return Ok(Self::V6);
         }
@@ -250,7 +260,7 @@ impl IpFields {
     /// Patches a segment's IP header, including any options or extension headers, for a layer 4
     /// length of `l4_len` bytes.
     #[inline(always)]
-    fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
+    pub(crate) fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
         let length = to_u16(header.len()).wrapping_add(l4_len);
         match *self {
             Self::V4 { identification, common_sum } => {

@@ -46,6 +46,11 @@ impl Layers {
         }
     }
 
+    /// Parses the IP packet of either version that starts at `l3`.
+    pub(crate) fn at(frame: &[u8], l3: usize) -> Option<Self> {
+        Self::parse_ipv4(frame, l3).or_else(|| Self::parse_ipv6(frame, l3))
+    }
+
     #[inline]
     fn parse_ipv4(frame: &[u8], l3: usize) -> Option<Self> {
         let (header, _) = ipv4::Header::ref_from_prefix(frame.get(l3..)?).ok()?;

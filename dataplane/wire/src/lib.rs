@@ -40,6 +40,7 @@ mod sum;
 pub mod tcp;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod tunnel_gso;
 pub mod udp;
 pub mod vlan;
 pub mod vnet;

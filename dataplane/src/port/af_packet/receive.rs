@@ -21,6 +21,10 @@ use crate::offload::Offload;
 use crate::port::mmsg::MAX_MESSAGES;
 use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 use crate::wire::big_tcp::{self, BigPacket, Part};
+use crate::wire::tunnel_gso::TunnelSegmentation;
+
+/// Enough for 64 KiB in segments of 256 bytes.
+const MAX_TUNNEL_SEGMENTS: usize = 256;
 
 thread_local! {
     /// A buffer with room for one BIG TCP packet per recvmmsg(2) message. Its pages become resident
@@ -34,13 +38,13 @@ pub(super) struct ReceiveBuffers {
     scatter_buffers: Vec<ScatterBuffer>,
     /// The number of frames to request next.
     request_count: usize,
-    /// Parts of a split BIG TCP packet that exceeded the caller's budget, kept for the next call.
+    /// Parts of a split packet that exceeded the caller's budget, kept for the next call.
     excess_packets: VecDeque<Packet>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ReadCounts {
-    /// The number of frames read, where a split BIG TCP packet counts once per part.
+    /// The number of frames read, where a split packet counts once per part.
     pub(super) frames: usize,
     pub(super) bytes: usize,
 }
@@ -98,11 +102,16 @@ impl ReceiveBuffers {
             {
                 let Some((frame, offload)) = buffer.assemble_big_tcp(received.len, big_buffer)
                 else {
-                    deliver(
-                        buffer
-                            .into_packet(received.len, pool)
-                            .and_then(|packet| reinsert_vlan_tag(packet, received, pool)),
-                    );
+                    match buffer.into_packet(received.len, pool) {
+                        Ok(packet) => match TunnelSegmentation::plan(packet.data(), packet.offload)
+                        {
+                            None => deliver(reinsert_vlan_tag(packet, received, pool)),
+                            Some(plan) => {
+                                segment_tunnel(&plan, packet, received, pool, &mut deliver)
+                            }
+                        },
+                        Err(reason) => deliver(Err(reason)),
+                    }
                     continue;
                 };
                 buffer.free(pool);
@@ -161,6 +170,33 @@ fn split_big_tcp(
         reinsert_vlan_tag(packet, received, pool)
     };
     big.parts().map(copy_part).for_each(&mut add);
+}
+
+/// Replaces a GSO packet in a guest's own tunnel by its segments, since no port can send it whole.
+#[cold]
+fn segment_tunnel(
+    plan: &TunnelSegmentation,
+    whole: Packet,
+    received: &Received,
+    pool: &mut Pool,
+    mut add: impl FnMut(Result<Packet, Reason>),
+) {
+    let copy_segment = |index| {
+        let mut packet = Packet::with_room(pool, whole.in_port, plan.segment_len())?;
+        let has_room = packet.set_len(plan.segment_len());
+        let len = has_room.then(|| plan.write(index, whole.data(), packet.data_mut())).flatten();
+        if !len.is_some_and(|len| packet.set_len(len)) {
+            pool.give(packet.into_frame());
+            return Err(drops::BAD_OFFLOAD);
+        }
+        reinsert_vlan_tag(packet, received, pool)
+    };
+    if plan.count() > MAX_TUNNEL_SEGMENTS {
+        add(Err(drops::BAD_OFFLOAD));
+    } else {
+        (0..plan.count()).map(copy_segment).for_each(&mut add);
+    }
+    pool.give(whole.into_frame());
 }
 
 /// Reinserts the VLAN tag that the kernel stripped.

@@ -83,6 +83,16 @@ pub fn open_as_hypervisor(name: &str, is_multi_queue: bool) -> Result<OwnedFd, T
     Ok(queue)
 }
 
+/// Adds GSO in UDP tunnels to a TAP's offloads, as QEMU does from version 10.2. Its frames then have
+/// a header of 24 bytes. Fails before Linux 6.17.
+pub fn enable_tunnel_offloads(queue: &OwnedFd) -> Result<(), Errno> {
+    const HEADER_LEN: c_int = 24;
+    const TUN_F_UDP_TUNNEL_GSO_WITH_CSUM: c_ulong = 0x180;
+    let tcp_offloads = c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6);
+    ioctl_by_pointer(queue, libc::TUNSETVNETHDRSZ, HEADER_LEN)?;
+    ioctl_by_value(queue, libc::TUNSETOFFLOAD, tcp_offloads | TUN_F_UDP_TUNNEL_GSO_WITH_CSUM)
+}
+
 /// Makes the kernel segment packets and finish their checksums before it passes them to any queue
 /// of the device.
 pub fn disable_offloads(queue: &OwnedFd) -> Result<(), Errno> {

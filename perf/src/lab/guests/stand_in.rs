@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use dataplane::ids::MacAddr;
-use dataplane::port::tap::device::{disable_offloads, open_as_hypervisor};
+use dataplane::port::tap::device::{disable_offloads, enable_tunnel_offloads, open_as_hypervisor};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::lab::host::{Container, Lab};
@@ -93,6 +93,12 @@ impl StandIn {
         let thread = thread::Builder::new().spawn(move || relay(&ends, &stop));
         self.hypervisor = Some((stopper, thread.map_err(Error::Thread)?));
         Ok(tap)
+    }
+
+    /// Lets the guest send and receive GSO packets in UDP tunnels through `tap`. Returns false if the
+    /// kernel cannot.
+    pub fn enable_tunnel_offloads(&self, tap: &Tap) -> bool {
+        [&self.card, tap].iter().all(|end| enable_tunnel_offloads(&end.0[0]).is_ok())
     }
 
     /// Moves the guest to a host, and announces it there once.

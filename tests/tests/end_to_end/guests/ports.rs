@@ -87,6 +87,31 @@ fn offloaded_connection_survives_restarts_of_heddle_and_of_the_hypervisor() {
 }
 
 #[test]
+fn guests_own_vxlan_may_use_gso() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::single(&testbed, SUBNET);
+    hosts.create_port(0, 11, "--network vms --address 10.0.9.11");
+    let mut guest = StandIn::create(testbed.lab(), "vm11", mac(11)).unwrap();
+    let tap = guest.attach(&hosts.hosts[0], 1).unwrap();
+    if !guest.enable_tunnel_offloads(&tap) {
+        return eprintln!("this kernel's TAPs have no GSO in tunnels");
+    }
+    add_addresses(&guest, "eth0", &[address(11)]);
+    guest.set_up_with_mtu("eth0", 1400);
+    let server = hosts.add_guest(0, 12);
+    for (id, checksum) in [(1, "udpcsum"), (2, "noudpcsum")] {
+        for (end, own, peer) in [(&guest, 11, 12), (&server, 12, 11)] {
+            let tunnel = format!("id {id} dev eth0 remote {} dstport 6{id}00", address(peer));
+            end.exec(&format!("ip link add vx{id} up type vxlan {tunnel} {checksum}"));
+            end.exec(&format!("ip address add 192.168.{id}.{own}/24 dev vx{id}"));
+        }
+        open_when_reachable(&guest, (address(12), ECHO_PORT));
+        bulk_echo(&*guest, (format!("192.168.{id}.12"), ECHO_PORT));
+    }
+    assert_eq!(hosts.on(0).drop_counts().into_values().sum::<u64>(), 0);
+}
+
+#[test]
 fn guest_uses_containers_services_and_egress_nat() {
     let testbed = Testbed::empty();
     let hosts = Hosts::single(&testbed, SUBNET);
