@@ -111,6 +111,7 @@ pub(crate) fn check_egress(
         acl::deliver_or_reject::<Untraced>(state, tables, (policy, egress), packet)
     };
     if !state.cache.as_mut().is_some_and(|cache| cache.should_use(packets.len())) {
+        acl::prefetch(&state.flows, egress.port, packets);
         return Emitted::of(packets, |packet| check_uncached(state, packet));
     }
     Emitted::of(packets, |packet| {

@@ -23,7 +23,7 @@ use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
-use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
+use crate::{acl, bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
 /// The result of decrypting a batch: the leading cleartext packets and, if one failed, its verdict
 /// and the remaining packets.
@@ -273,8 +273,11 @@ fn run_slow_path<'t, T: Trace>(
     let needs_conntrack = batch.iter().zip(&addresses).any(may_use_conntrack);
     let uses_cache =
         !T::ON && needs_conntrack && cache::should_use_cache(state, &origin, batch.len());
-    let has_hints =
-        needs_conntrack && !uses_cache && origin.services.is_some() && !origin.has_several_ports();
+    let prefetches = needs_conntrack && !uses_cache && !origin.has_several_ports();
+    if prefetches && origin.has_policy() && acl::applies_to(tables, origin.id) {
+        acl::prefetch(&state.flows, origin.id, batch);
+    }
+    let has_hints = prefetches && origin.services.is_some();
     if has_hints {
         nat::prefetch(state, &origin, batch, &addresses);
     }

@@ -12,6 +12,7 @@ mod evaluate;
 mod fixed;
 mod flow_kind;
 mod lookup;
+mod prefetch;
 mod proxied;
 mod reject;
 
@@ -30,6 +31,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
+use crate::packet::address::Socket;
 use crate::packet::proxy_option::ProxyOption;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{
@@ -41,6 +43,7 @@ use crate::tables::{Role, Tables};
 use evaluate::{Acls, Tuple};
 pub(crate) use fixed::FixedVerdict;
 use flow_kind::FlowKind;
+pub(crate) use prefetch::prefetch;
 use reject::REJECTED;
 
 /// What the ACLs do with a packet.
@@ -396,6 +399,11 @@ fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) ->
     }
 }
 
+#[inline(always)]
+const fn flow_lookup(port: PortId, protocol: u8, [client, server]: [Socket; 2]) -> Lookup {
+    Lookup { segment: SegmentId(port.0), protocol, client, way: Target::ToService(server) }
+}
+
 /// The flow that a packet belongs to, and whether the packet is in the original direction.
 fn find_flow<'s>(
     state: &'s WorkerState,
@@ -403,12 +411,9 @@ fn find_flow<'s>(
     protocol: u8,
     ends: &Ends,
 ) -> Option<(Found<'s>, bool)> {
-    let segment = SegmentId(port.0);
     // ACL conntrack entries have no NAT, so a reply's tuple is the request's, reversed.
     let find_tuple = |client, server| {
-        state
-            .flows
-            .find(&Lookup { segment, protocol, client, way: Target::ToService(server) }, state.tick)
+        state.flows.find(&flow_lookup(port, protocol, [client, server]), state.tick)
     };
     let entry = find_tuple(ends.source, ends.destination).map(|entry| (entry, true));
     let entry =

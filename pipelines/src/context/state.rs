@@ -19,6 +19,7 @@ use crate::tables::conntrack::{self, Found, Hint, Inserted, Lookup, Reads};
 use crate::tables::duplicates::{DuplicateEvent, DuplicateLog};
 use crate::tables::fdb;
 use crate::tables::fragments::Fragments;
+use crate::tables::services::Services;
 
 /// The state of one worker. Only that worker writes it, except for the shared tables.
 pub struct WorkerState {
@@ -145,6 +146,28 @@ impl WorkerState {
         let found = self.connections.find_near(self.hint, lookup, self.tick);
         Reads::note(&self.connection_reads, found.as_ref());
         found
+    }
+
+    /// Like [`Self::find`], but reads no bucket unless the sender's `port` may be a backend's.
+    #[inline(always)]
+    pub(crate) fn find_bridged_reply(
+        &self,
+        services: &Services,
+        lookup: &Lookup,
+        port: u16,
+    ) -> Option<Found<'_>> {
+        if self.hint != Hint::NONE || self.may_be_backend_port(services, port) {
+            return self.find(lookup);
+        }
+        Reads::note(&self.connection_reads, None);
+        None
+    }
+
+    /// Whether `port` may be that of a configured backend, or of a connection's.
+    #[inline(always)]
+    pub(crate) fn may_be_backend_port(&self, services: &Services, port: u16) -> bool {
+        self.connections.backend_ports().may_contain(port)
+            || services.backend_ports().may_contain(port)
     }
 
     /// Increments the counter of new connections if `inserted` is a new entry, and returns

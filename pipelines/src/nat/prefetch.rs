@@ -10,7 +10,9 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
-use crate::tables::conntrack::{Lookup, Target};
+use crate::tables::conntrack::{Hint, Lookup, Target};
+
+const NO_HASH: u64 = 0;
 
 /// Prefetches the conntrack entries of parsed packets that all have the same origin.
 #[inline(never)]
@@ -21,13 +23,21 @@ pub fn prefetch(
     addresses: &[MacAddresses],
 ) {
     let connections = &*state.connections;
+    let backend_ports = connections.backend_ports();
     state.hashes.clear();
     state.hashes.extend(packets.iter().zip(addresses).map(|(packet, addresses)| {
         let lookup = conntrack_key(from, packet, addresses.destination == from.gateway_mac);
-        lookup.map_or(0, |lookup| connections.prefetch_tags(&lookup))
+        let may_exist = |lookup: &Lookup| match lookup.way {
+            Target::ToService(_) => true,
+            Target::FromBackend(backend) => backend_ports.may_contain(backend.port),
+        };
+        lookup.filter(may_exist).map_or(NO_HASH, |lookup| connections.prefetch_tags(&lookup))
     }));
     state.hints.clear();
-    state.hints.extend(state.hashes.iter().map(|hash| connections.hint(*hash, state.tick)));
+    state.hints.extend(state.hashes.iter().map(|hash| match *hash {
+        NO_HASH => Hint::NONE,
+        hash => connections.hint(hash, state.tick),
+    }));
 }
 
 /// The conntrack key that NAT will look up first for a packet: that of a request if `is_request`,

@@ -360,7 +360,7 @@ fn translate_bridged<T: Trace>(
     let lookup = flow.ct_key(from.segment, destination, Target::FromBackend(source));
     // If the client has moved to another host, that host translates the reply.
     let has_moved = || !tables.peers.is_empty() && is_remote(tables, from, addresses.destination);
-    if let Some(entry) = state.find(&lookup) {
+    if let Some(entry) = state.find_bridged_reply(services, &lookup, source.port) {
         if has_moved() {
             return Continue(());
         }

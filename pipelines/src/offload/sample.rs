@@ -160,8 +160,7 @@ impl<'a> Context<'a> {
 
     /// Whether `port` may be a backend's port.
     pub(super) fn is_backend_port(&self, services: &Services, port: u16) -> bool {
-        let port_filters = [services.backend_ports(), self.state.connections.backend_ports()];
-        port_filters.iter().any(|filter| filter.may_contain(port))
+        self.state.may_be_backend_port(services, port)
     }
 
     /// `None` if an end has an ACL that a worker has to apply to each connection.

@@ -63,6 +63,15 @@ impl Table {
         hash.0
     }
 
+    /// Prefetches the entry and the meter of a request's connection, if its hash tag is present.
+    #[inline(always)]
+    pub(crate) fn prefetch_entry(&self, hash: u64) {
+        if let Some(slot) = self.find_tagged(Hash(hash), Some) {
+            prefetch(self.entry_line(slot));
+            self.prefetch_meter(Hint::of(slot).into());
+        }
+    }
+
     /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the
     /// one that a new connection would get.
     #[inline(always)]

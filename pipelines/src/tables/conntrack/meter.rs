@@ -94,6 +94,13 @@ impl Table {
         }
     }
 
+    #[inline(always)]
+    pub(super) fn prefetch_meter(&self, meter: Meter) {
+        if let Some(count) = self.counter(meter, false) {
+            dataplane::cpu::prefetch(count);
+        }
+    }
+
     /// Sets both counters to zero, and returns their values.
     pub(crate) fn reset_meter(&self, meter: Meter) -> [u64; 2] {
         [false, true].map(|is_received| {
