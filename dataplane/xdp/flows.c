@@ -136,7 +136,10 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
 INLINE int lacks_ephemeral_port(const struct flow *flow, u32 ports)
 {
     const u32 highest_bits = bpf_htons(FIRST_EPHEMERAL_PORT) * 0x10001;
-    return flow->notes.flags & NOTE_NEEDS_EPHEMERAL_PORT && !(ports & highest_bits);
+    u64 flags = flow->notes.flags;
+    /* A branch would double the paths that the verifier follows. */
+    u32 ignored = (flags / NOTE_NEEDS_EPHEMERAL_DESTINATION & 1) * SOURCE_PORT;
+    return flags & NOTE_NEEDS_EPHEMERAL_PORT && !(ports & highest_bits & ~ignored);
 }
 _Static_assert(FIRST_EPHEMERAL_PORT == 1 << 15, "the highest bit of a port tells whether it is ephemeral");
 

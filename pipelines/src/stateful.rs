@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | fast path | a bridged packet that no stage reads | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
-//! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`], [`inspects_low_ports`] |
+//! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`], [`required_ephemeral_port`] |
 //! | service flow | two addresses whose packets only NAT and ACLs read | [`only_acls_inspect`], or else [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A
@@ -156,7 +156,7 @@ const NAT_STAGE: Stage = Stage {
 
 /// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in
 /// conntrack's filter of tracked addresses, which also holds SNATed endpoints and backends without
-/// a VIP. Of the packets for a client, it mostly reads only [some ports](inspects_low_ports).
+/// a VIP. Of the packets for a client, it mostly reads only [some ports](required_ephemeral_port).
 const RETURN_PATH_STAGE: Stage = Stage {
     prefilter: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
@@ -169,7 +169,7 @@ const RETURN_PATH_STAGE: Stage = Stage {
         let connections = &state.connections;
         let from = tables.port(from);
         let is_from_client = connections.has_return_path(addresses[0], state.tick);
-        let is_to_client = connections.has_ephemeral_return_path(addresses[1], state.tick);
+        let is_to_client = connections.has_return_path_to_ephemeral_port(addresses[1], state.tick);
         // Only a host's kernel sends requests that need a return path, and replies to them never
         // come from the local kernel.
         let is_from_host = from.bars.is_host_port();
@@ -208,6 +208,14 @@ pub(crate) struct AddressPair {
     pub(crate) segment: SegmentId,
     pub(crate) protocol: u8,
     pub(crate) addresses: [Address; 2],
+}
+
+/// Which port of a packet has to be ephemeral. A later variant admits fewer packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EphemeralPort {
+    NotRequired,
+    Either,
+    Destination,
 }
 
 struct Flow {
@@ -277,12 +285,23 @@ pub(crate) fn inspects_pair(state: &WorkerState, tables: &Tables, pair: &Address
     STAGES.iter().any(|stage| (stage.inspects_pair)(state, tables, pair))
 }
 
-/// Whether a stage reads those packets between two addresses that have no ephemeral port, even if
-/// it ignores [the others](inspects_pair). A return path's reply goes from a server's port to a
-/// mapped one, and both are below that range.
-pub(crate) fn inspects_low_ports(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
-    state.connections.has_return_path(pair.addresses[1], state.tick)
-        && !tables.port(pair.ports[0]).bars.is_host_port()
+/// The ephemeral port without which a stage reads a packet between two addresses, even if it ignores
+/// [the others](inspects_pair). A return path's reply goes to a mapped port below that range, and
+/// mostly comes from a server's port below it too.
+pub(crate) fn required_ephemeral_port(
+    state: &WorkerState,
+    tables: &Tables,
+    &AddressPair { ports: [from, _], addresses: [_, destination], .. }: &AddressPair,
+) -> EphemeralPort {
+    if !state.connections.has_return_path(destination, state.tick)
+        || tables.port(from).bars.is_host_port()
+    {
+        EphemeralPort::NotRequired
+    } else if state.connections.has_ephemeral_return_path(destination, state.tick) {
+        EphemeralPort::Destination
+    } else {
+        EphemeralPort::Either
+    }
 }
 
 /// Whether no stage but that of ACLs [inspects](inspects_pair) two addresses, and a service flow
@@ -292,6 +311,7 @@ pub(crate) fn only_acls_inspect(state: &WorkerState, tables: &Tables, pair: &Add
     (ACL_STAGE.inspects_pair)(state, tables, pair)
         && inspecting.count() == 1
         && !(ACL_STAGE.prevents_service_flows)(state, tables, pair)
+        && !(RETURN_PATH_STAGE.prevents_service_flows)(state, tables, pair)
         && !pair.has_guest(tables)
 }
 

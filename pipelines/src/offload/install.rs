@@ -15,12 +15,13 @@ use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::{EPHEMERAL_CLIENTS, NEEDS_EPHEMERAL_PORT, ONLY_ACLS, STALE_EVENTS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS, TRACKED};
 use super::neighbors;
 use super::observed::is_selected;
 use super::opposite::{opposite, opposite_of};
-use super::probe::{Prober, classify_one, has_ephemeral_port, needs_ephemeral_port};
+use super::probe::{Prober, classify_one, required_ephemeral_port};
 use crate::context::state::WorkerState;
+use crate::stateful::EphemeralPort;
 use crate::tables::Tables;
 use crate::tables::conntrack::probe;
 use crate::{acl, cache, walk};
@@ -257,8 +258,7 @@ impl Installer {
     #[inline(always)]
     fn has_flow(&self, fields: &Fields, hash: FlowHash) -> bool {
         self.table.find(fields, hash).is_some_and(|entry| {
-            entry.metadata().flags.load(Relaxed) & NEEDS_EPHEMERAL_PORT == 0
-                || has_ephemeral_port(fields)
+            EphemeralPort::of_flags(entry.metadata().flags.load(Relaxed)).is_in(fields)
                 || self.table.get(fields).is_some()
         })
     }
@@ -432,9 +432,10 @@ impl Installer {
         // queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
-        let is_partial = !decision.matched.has_ports()
-            && needs_ephemeral_port(state, tables, devices, &decision);
-        let flags = if is_partial { TRACKED | NEEDS_EPHEMERAL_PORT } else { TRACKED };
+        let mut flags = TRACKED;
+        if !decision.matched.has_ports() {
+            flags |= required_ephemeral_port(state, tables, devices, &decision).flags();
+        }
         if !self.table.insert(&decision, admission, flags) {
             return;
         }

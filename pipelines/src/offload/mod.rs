@@ -40,6 +40,7 @@ mod sample;
 mod scope;
 mod services;
 mod sweep;
+mod wildcard;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
@@ -69,13 +70,17 @@ mod flags {
     /// clients with one. The others may be replies of a [return path](crate::nat::return_path).
     /// The tc programs read this flag.
     pub(super) const NEEDS_EPHEMERAL_PORT: u64 = 256;
+    /// With [`NEEDS_EPHEMERAL_PORT`]: only the destination port counts for a flow for any ports.
+    /// The tc programs read this flag.
+    pub(super) const NEEDS_EPHEMERAL_DESTINATION: u64 = 512;
 }
 
 #[cfg(all(test, not(loom)))]
 wire::c_header! {
     "offload.h";
     const NOTE_EPHEMERAL_CLIENTS = flags::EPHEMERAL_CLIENTS, NOTE_ONLY_ACLS = flags::ONLY_ACLS,
-        NOTE_NEEDS_EPHEMERAL_PORT = flags::NEEDS_EPHEMERAL_PORT;
+        NOTE_NEEDS_EPHEMERAL_PORT = flags::NEEDS_EPHEMERAL_PORT,
+        NOTE_NEEDS_EPHEMERAL_DESTINATION = flags::NEEDS_EPHEMERAL_DESTINATION;
     const RELAY_MAC_HEAD = u32::from_le_bytes(*crate::nat::published::RELAY_MAC.0.first_chunk().unwrap()),
         RELAY_MAC_TAIL = u32::from_le_bytes(*crate::nat::published::RELAY_MAC.0.last_chunk().unwrap());
     const LEASE_NS = outage::LEASE_NS,

@@ -17,10 +17,9 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::packet::parse::MacAddresses;
-use crate::stateful;
+use crate::stateful::{self, EphemeralPort};
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
-use crate::tables::conntrack::snat::FIRST_EPHEMERAL_PORT;
 use crate::tables::{Role, Tables};
 use crate::{egress, walk};
 
@@ -224,21 +223,17 @@ fn depends_on_ports(
     let Some(pair) = devices.address_pair(tables, decision) else { return true };
     decision.translates()
         || stateful::inspects_pair(state, tables, &pair)
-        || stateful::inspects_low_ports(state, tables, &pair)
-            && !has_ephemeral_port(&decision.matched)
+        || !stateful::required_ephemeral_port(state, tables, &pair).is_in(&decision.matched)
 }
 
-/// Whether a flow for any ports has to [leave out some](super::flags::NEEDS_EPHEMERAL_PORT).
-pub(super) fn needs_ephemeral_port(
+/// What a flow for any ports has to [require](super::wildcard) of its packets.
+pub(super) fn required_ephemeral_port(
     state: &WorkerState,
     tables: &Tables,
     devices: &Devices,
     decision: &Decision,
-) -> bool {
+) -> EphemeralPort {
     let pair = devices.address_pair(tables, decision);
-    pair.is_some_and(|pair| stateful::inspects_low_ports(state, tables, &pair))
-}
-
-pub(super) fn has_ephemeral_port(fields: &Fields) -> bool {
-    fields.sockets().iter().any(|socket| socket.port() >= FIRST_EPHEMERAL_PORT)
+    let required = |pair| stateful::required_ephemeral_port(state, tables, &pair);
+    pair.map_or(EphemeralPort::NotRequired, required)
 }

@@ -14,17 +14,18 @@ use dataplane::time::{Nanos, Tick};
 use dataplane::wire::ethernet::TAG_LEN;
 
 use super::devices::Devices;
-use super::flags::{NEEDS_EPHEMERAL_PORT, STALE_EVENTS, SWEPT_AS_RETIRED};
+use super::flags::{STALE_EVENTS, SWEPT_AS_RETIRED};
 use super::index::Index;
 use super::migrate;
 use super::outage::{LEASE_NS, Outage};
-use super::probe::{Prober, needs_ephemeral_port};
+use super::probe::{Prober, required_ephemeral_port};
 use super::sample::Context;
 use super::scope::Scope;
 use super::services::ServiceFlows;
 use crate::acl;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_ENCAP_LEN, V6_ENCAP_LEN};
+use crate::stateful::EphemeralPort;
 use crate::tables::fdb::Key;
 use crate::tables::policy::Direction;
 use crate::tables::{Tables, conntrack};
@@ -332,8 +333,8 @@ impl Sweeper {
             let refreshes_mac =
                 idle_ns == 0 && self.devices.learns_macs(pass.tables, &decision.matched);
             let matches_too_much = || {
-                entry.metadata().flags.load(Relaxed) & NEEDS_EPHEMERAL_PORT == 0
-                    && needs_ephemeral_port(&self.state, pass.tables, &self.devices, decision)
+                EphemeralPort::of_flags(entry.metadata().flags.load(Relaxed))
+                    < required_ephemeral_port(&self.state, pass.tables, &self.devices, decision)
             };
             return !(pass.tables_changed || refreshes_mac)
                 || !matches_too_much() && self.probe_is_unchanged(pass, decision);

@@ -42,6 +42,8 @@ enum Reason {
     ReturnPath,
     /// A return path whose replies have an ephemeral port.
     EphemeralReturnPath,
+    /// A return path whose replies go to an ephemeral port.
+    ReturnPathToEphemeralPort,
 }
 
 pub(super) struct TrackedAddresses {
@@ -141,6 +143,9 @@ impl TrackedAddresses {
         if connection.client.port.max(connection.service.port) >= FIRST_EPHEMERAL_PORT {
             add(connection.service.address, Reason::EphemeralReturnPath);
         }
+        if connection.service.port >= FIRST_EPHEMERAL_PORT {
+            add(connection.service.address, Reason::ReturnPathToEphemeralPort);
+        }
     }
 }
 
@@ -170,6 +175,14 @@ impl Table {
     #[inline(always)]
     pub(crate) fn has_ephemeral_return_path(&self, address: Address, now: Tick) -> bool {
         self.tracked_addresses.slot(address, Reason::EphemeralReturnPath).load(Relaxed) > now.0
+    }
+
+    /// Whether an address may have a [return path](Self::has_return_path) whose replies go to an
+    /// ephemeral port.
+    #[inline(always)]
+    pub(crate) fn has_return_path_to_ephemeral_port(&self, address: Address, now: Tick) -> bool {
+        let slot = self.tracked_addresses.slot(address, Reason::ReturnPathToEphemeralPort);
+        slot.load(Relaxed) > now.0
     }
 
     /// Whether a frame between two endpoints may be a reply that has to return through the host.

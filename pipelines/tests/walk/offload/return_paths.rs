@@ -32,15 +32,22 @@ fn direct_connections_share_one_flow_which_leaves_out_translated_replies() {
 }
 
 #[test]
-fn a_translated_connection_to_an_ephemeral_port_prevents_flows_for_any_ports() {
+fn flows_for_any_ports_leave_out_translated_replies_from_an_ephemeral_port() {
     netdev::require_root!();
     let mut offloaded = Offloaded::new(bench());
     let direct = |port| reply(&request(mac(0), port, 80), ACK);
     translate(&mut offloaded, 80);
     assert_eq!([40_000, 40_001].map(|port| offloaded.send(1, &direct(port))), [false, true]);
     let translated = translate(&mut offloaded, 45_000);
-    assert_eq!([40_002, 40_003].map(|port| offloaded.send(1, &direct(port))), [false; 2]);
-    assert_eq!(offloaded.run_tc(1, &reply(&translated, SYN)), None);
+    assert!(!offloaded.send(1, &reply(&translated, SYN)), "the old flow is revoked");
+    assert_eq!([40_002, 40_003].map(|port| offloaded.send(1, &direct(port))), [false, true]);
+    offloaded.revalidate();
+    assert!(offloaded.send(1, &reply(&request(mac(0), 40_004, 45_000), ACK)));
+    let answer = reply(&translated, ACK);
+    let forwarded = offloaded.run_tc(1, &answer);
+    let expected = offloaded.bench.send(1, &answer).only(HOST_PORT.into());
+    assert!(forwarded.is_none_or(|frame| frame == expected));
+    assert_eq!(expected[36..38], 50_000_u16.to_be_bytes());
 }
 
 #[test]
