@@ -21,6 +21,18 @@ pub fn prefetch<T>(target: *const T) {
     let _ = target;
 }
 
+/// Like [`prefetch`], and takes the line from the caches of other cores.
+#[inline(always)]
+pub(crate) fn prefetch_for_write(target: *const u8) {
+    // SAFETY: as in `prefetch`. Processors without the instruction execute it as a NOP.
+    #[cfg(target_arch = "x86_64")]
+    unsafe {
+        std::arch::asm!("prefetchw [{}]", in(reg) target, options(nostack, readonly, preserves_flags));
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = target;
+}
+
 pub(crate) fn prefetch_lines<const N: usize>(start: *const u8) {
     (0..N).for_each(|line| prefetch(start.wrapping_add(64 * line)));
 }

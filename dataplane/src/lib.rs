@@ -17,6 +17,7 @@
 //! | `mapping.rs`, `flows`, `port/af_packet/ring.rs` | maps BPF arrays and a transmit ring, which are all atomics | each keeps its size, and is mapped until drop |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | the arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |
+//! | `port/vhost_user/memory.rs` | maps a guest's memory; the SIGBUS handler | its bytes are only copied or atomics, within a region that is mapped until drop |
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
 //! | `aead/gcm` | AES-GCM with AES-NI or VAES instructions | a key exists only if the processor has them |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |

@@ -49,20 +49,21 @@ struct Stage {
 
 const STAGES: [Stage; 5] = [INTERCEPT_STAGE, HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
 
+static NO_PORTS: PortFilter = PortFilter::of(&[]);
 static DHCP_PORTS: PortFilter = PortFilter::of(&guest::PORTS);
 const NOT_FORWARDING: Features = Features::STANDBY.or(Features::BLOCKED);
 
 /// The [`intercept`](crate::bridge::intercept) step inspects DHCP from and to guests, and every
-/// packet of a port that does not forward. DHCP replies come from trunks and host ports, which take
-/// neither the fast path nor the cache.
+/// packet of a port that does not forward. DHCP replies come from trusted endpoints, or from trunks
+/// and host ports, which take neither the fast path nor the cache.
 const INTERCEPT_STAGE: Stage = Stage {
     prefilter: |_, from| {
-        if !from.port.bars.has(Features::GUEST.or(NOT_FORWARDING)) {
+        if !from.port.bars.has(guest::SENDERS.or(NOT_FORWARDING)) {
             Selection::None
         } else if from.port.bars.has(NOT_FORWARDING) {
             Selection::All
         } else {
-            Selection::Some(Ports { sources: &DHCP_PORTS, destinations: &DHCP_PORTS })
+            Selection::Some(Ports::DHCP)
         }
     },
     inspects_packet: |_, from, flow| {
@@ -124,6 +125,7 @@ const NAT_STAGE: Stage = Stage {
         Some(services) => Selection::Some(Ports {
             sources: state.connections.backend_ports(),
             destinations: services.backend_ports(),
+            has_dhcp: false,
         }),
         None => Selection::None,
     },
@@ -199,6 +201,8 @@ pub(crate) enum Selection<'a> {
 pub(crate) struct Ports<'a> {
     sources: &'a PortFilter,
     destinations: &'a PortFilter,
+    /// Whether UDP packets for DHCP's ports match too.
+    has_dhcp: bool,
 }
 
 /// The packets of one protocol from one address to another.
@@ -352,6 +356,9 @@ impl Selection<'_> {
     fn union(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, selection) | (selection, Self::None) => selection,
+            (Self::Some(first), Self::Some(ports)) if std::ptr::eq(first.sources, &NO_PORTS) => {
+                Self::Some(Ports { has_dhcp: first.has_dhcp || ports.has_dhcp, ..ports })
+            }
             (Self::Some(_), Self::Some(_)) => Self::Some(Ports::ALL),
             (Self::All, _) | (_, Self::All) => Self::All,
         }
@@ -359,12 +366,18 @@ impl Selection<'_> {
 }
 
 impl Ports<'_> {
-    const ALL: Self = Self { sources: &port_filter::ALL, destinations: &port_filter::ALL };
+    const ALL: Self =
+        Self { sources: &port_filter::ALL, destinations: &port_filter::ALL, has_dhcp: true };
+    const DHCP: Self = Self { sources: &NO_PORTS, destinations: &NO_PORTS, has_dhcp: true };
 
     /// Whether an unfragmented TCP or UDP packet with these ports may need a stateful stage.
     #[inline(always)]
-    pub(crate) fn may_match(self, [source, destination]: [U16; 2]) -> bool {
-        self.sources.may_contain(source.get()) || self.destinations.may_contain(destination.get())
+    pub(crate) fn may_match(self, protocol: u8, [source, destination]: [U16; 2]) -> bool {
+        self.sources.may_contain(source.get())
+            || self.destinations.may_contain(destination.get())
+            || protocol == protocol::UDP
+                && self.has_dhcp
+                && DHCP_PORTS.may_contain(destination.get())
     }
 }
 

@@ -450,14 +450,19 @@ impl Pipeline for Switch {
 
     #[inline(always)]
     fn copies(&self, flood: (SegmentId, List)) -> usize {
-        self.tables.current().max_egress_ports(flood)
+        // The last one is for the control plane.
+        self.tables.current().max_egress_ports(flood) + 1
     }
 
     #[inline(always)]
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress> {
         let tables = self.tables.current();
-        let port = tables.egress_port(flood, index)?;
         let segment = flood.0;
+        let Some(port) = tables.egress_port(flood, index) else {
+            let is_last = index == tables.max_egress_ports(flood);
+            return is_last
+                .then(|| bridge::guest::discovery_copy(&self.state, tables, segment, packet))?;
+        };
         bridge::reaches(tables, port, packet).then_some(Egress { port, segment })
     }
 

@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use tests::hostile::Generator;
+use tests::hostile::{Generator, Random};
+use tests::virtio::seeded_script;
 
 /// The number of seed inputs for the fuzz target `frame`. Each has one to seven frames.
 const FRAME_SEEDS: usize = 24;
@@ -54,7 +55,17 @@ const CONFIG_PARTS: &[&str] = &[
 
 fn main() -> std::io::Result<()> {
     write_frame_seeds(Path::new("fuzz/corpus/frame"))?;
+    write_ring_seeds(Path::new("fuzz/corpus/rings"))?;
     write_config_seeds(Path::new("fuzz/corpus/config"))
+}
+
+fn write_ring_seeds(directory: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(directory)?;
+    let mut random = Random::new(257);
+    (0..8).try_for_each(|number| {
+        let script = seeded_script(&mut random, 60 + number);
+        fs::write(directory.join(format!("generated-{number:02}")), script)
+    })
 }
 
 fn write_frame_seeds(directory: &Path) -> std::io::Result<()> {

@@ -40,6 +40,7 @@ mod supervisor;
 mod tcp;
 mod testbed;
 mod threads;
+pub mod virtio;
 
 use std::fmt::Debug;
 use std::fs::File;

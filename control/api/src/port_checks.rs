@@ -61,6 +61,10 @@ fn check_endpoint(check: Check, endpoint: &Endpoint, port: &Port) -> Option<Chec
         Origin::File => "remove the port from the configuration file",
         Origin::Api | Origin::Cluster => "run `heddle endpoint rm`",
     };
+    if let Some(problem) = port.vhost_user_status().and_then(|status| status.problem) {
+        let fix = "correct that in the guest or its hypervisor, and restart it";
+        return Some(check.fail(format!("its vhost-user port is stopped: {problem}"), fix));
+    }
     let is_in_other_netns = matches!(endpoint.spec.device, Existing { netns: Some(_), .. });
     match &port.device {
         Device::Waiting { reason, netns: None, .. } => {

@@ -85,6 +85,7 @@ pub use port::limits::{Limits, Rates};
 pub use port::mirror::Mirror;
 pub use port::remote::{REMOTE, Remote};
 pub use port::selectors::{ENDPOINT, Selectors};
+pub use port::vhost_user::{VhostUser, VhostUserRole};
 pub use port::{Address, BadAddress, PortConfig};
 pub use reference::{json_schema, manual_page};
 #[doc(hidden)]

@@ -54,6 +54,8 @@ impl Daemon {
         local.exit_on_error(result)?;
         let result = local.switch.set_busy_poll(host.busy_poll);
         local.exit_on_error(result)?;
+        let result = local.switch.set_dedicated_cores(host.dedicated_cores);
+        local.exit_on_error(result)?;
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),
             needs_restart: local.host().keys_needing_restart(&host),

@@ -88,6 +88,7 @@ impl Daemon {
         switch.host_network.routes_swarm_subnets = config.host.route_swarm_subnets;
         switch.host_network.last_drop_is_policy = config.host.last_drop_is_policy;
         switch.set_busy_poll(config.host.busy_poll).map_err(Error::Switch)?;
+        switch.set_dedicated_cores(config.host.dedicated_cores).map_err(Error::Switch)?;
         switch.set_cluster_dns(config.host.cluster_dns).map_err(Error::Switch)?;
         switch.set_reject_outgoing(config.host.reject_outgoing).map_err(Error::Switch)?;
         if is_cold_start {

@@ -11,6 +11,8 @@ use crate::Check;
 
 const DEVICE_FIX: &str = "if a LAN is behind it, add `lan = true` to the port; for a single \
                           machine, set the port's `mac` and `address` to the machine's";
+const GUEST_FIX: &str = "for IPv6 addresses from a LAN's router, set `learn_guest_addresses = true` \
+                         in [host]; ";
 const LAN_PORT_FIX: &str = "give that host another address, or move the network's `gateway`, \
                             `ip_range` and VIPs to addresses that the LAN does not use";
 
@@ -38,6 +40,9 @@ pub struct SpoofingEndpoint {
     /// Whether it has `lan = true`. A host behind it has then claimed an address of the network.
     #[serde(default)]
     pub is_lan_port: bool,
+    /// Whether it has `kind = "guest"`.
+    #[serde(default)]
+    pub is_guest: bool,
 }
 
 impl SpoofingEndpoint {
@@ -56,7 +61,9 @@ impl SpoofingEndpoint {
         if self.is_device {
             return if self.is_lan_port { LAN_PORT_FIX } else { DEVICE_FIX }.to_owned();
         }
-        let Some(mac) = &self.expected_mac else { return Self::FIX.to_owned() };
+        let Some(mac) = &self.expected_mac else {
+            return [if self.is_guest { GUEST_FIX } else { "" }, Self::FIX].concat();
+        };
         format!(
             "it sends from another MAC address than {mac}: give it that one, or set the port's `mac` to the one that it has"
         )
@@ -88,7 +95,7 @@ impl SpoofingEndpoint {
 impl From<Finding> for SpoofingEndpoint {
     fn from(finding: Finding) -> Self {
         let spec = &finding.endpoint.spec;
-        let chooses_its_mac = matches!(spec.device, config::Device::Existing { .. });
+        let chooses_its_mac = finding.is_device || finding.is_guest;
         Self {
             name: spec.name.clone(),
             container: finding.container.get().or(spec.aliases.first()).cloned(),
@@ -99,6 +106,7 @@ impl From<Finding> for SpoofingEndpoint {
                 .then(|| finding.endpoint.mac.to_string()),
             is_device: finding.is_device,
             is_lan_port: finding.is_lan_port,
+            is_guest: finding.is_guest,
         }
     }
 }

@@ -88,6 +88,7 @@ pub struct Desired {
     /// By name. The endpoint of each is among `ports`.
     pub(crate) guests: BTreeMap<String, DesiredGuest>,
     pub(crate) guest_states: GuestStates,
+    pub(crate) learns_guest_addresses: bool,
     pub(crate) underlay: Option<config::Underlay>,
     pub(crate) peers: Vec<(Origin, config::Peer)>,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
@@ -124,6 +125,7 @@ impl Desired {
             keeps_remotes: current.is_some(),
             validator: current.map(ObjectValidator::remotes_only).unwrap_or_default(),
             guest_states: guest_states.clone(),
+            learns_guest_addresses: config.host.learn_guest_addresses,
             ..Self::default()
         };
         let mut skipped = Vec::new();

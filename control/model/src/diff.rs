@@ -229,7 +229,8 @@ fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Chang
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {
     let name = &new.spec.name;
     let forwards_alike = old.network_config(name) == next.network_config(name)
-        && old.has_lan_port(name) == next.has_lan_port(name);
+        && old.has_lan_port(name) == next.has_lan_port(name)
+        && old.learns_guest_addresses(new) == next.learns_guest_addresses(new);
     match old.networks.get(name).filter(|old| old.id == new.id) {
         None => Some(Change::NetworkAdded(new.clone())),
         Some(old) if old == new && forwards_alike => None,

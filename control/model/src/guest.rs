@@ -1,7 +1,8 @@
-//! Virtual machines: their TAPs on this host, and what this host has observed of their locations
-//! and DHCP leases.
+//! Virtual machines: their ports on this host, and what this host has observed of their locations
+//! and addresses.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use dataplane::ids::MacAddr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::Model;
+use crate::{Model, Network};
 
-/// A virtual machine that has a TAP on this host. Its endpoint has the same name.
+/// A virtual machine that has a port on this host. Its endpoint has the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Guest {
@@ -26,6 +27,9 @@ pub struct Guest {
     pub is_standby: bool,
     /// Whether anti-spoofing allows the address that the LAN's DHCP server grants.
     pub uses_lan_dhcp: bool,
+    /// The IPv6 addresses that it has formed on its LAN. Anti-spoofing and access rules count them
+    /// as its own. DNS and services do not use them, since they may be temporary.
+    pub learned_addresses: Vec<Ipv6Addr>,
 }
 
 /// The observed state of guests, by network and MAC address. It also covers the remotes that have
@@ -44,6 +48,9 @@ pub struct GuestState {
     /// The address that the LAN's DHCP server has granted, and the end of that lease by the same
     /// clock.
     pub lease: Option<(Ipv4Net, Duration)>,
+    /// The IPv6 addresses that were learned for it, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub learned_addresses: Vec<Ipv6Addr>,
 }
 
 /// The host of a guest.
@@ -107,6 +114,20 @@ impl Model {
     /// The guest with this MAC address.
     pub fn guest_with_mac(&self, network: &str, mac: MacAddr) -> Option<&Guest> {
         self.guests().find(|guest| guest.mac == mac && guest.config.network == network)
+    }
+
+    /// The [learned addresses](Guest::learned_addresses) of an endpoint.
+    pub fn learned_addresses(&self, name: &str) -> impl Iterator<Item = Ipv6Addr> + use<'_> {
+        self.guest(name).into_iter().flat_map(|guest| guest.learned_addresses.iter().copied())
+    }
+
+    /// Whether anti-spoofing learns the IPv6 addresses of a network's guests. It does not in an
+    /// overlay, whose other hosts would not know them.
+    pub fn learns_guest_addresses(&self, Network { spec, .. }: &Network) -> bool {
+        let has_lan = spec.parent.as_ref().is_some_and(config::Parent::has_device)
+            || spec.bridge().is_some()
+            || self.has_lan_port(&spec.name);
+        self.learns_guest_addresses && has_lan && spec.anti_spoof && spec.overlay.is_none()
     }
 
     /// Whether an endpoint waits for a guest that is elsewhere.

@@ -113,6 +113,8 @@ pub struct Model {
     /// All keys of each of `endpoints`, likewise.
     port_configs: Map<String, Arc<PortConfig>>,
     guests: Arc<BTreeMap<String, Guest>>,
+    /// The key `host.learn_guest_addresses`.
+    learns_guest_addresses: bool,
     access_index: access::AccessIndex,
     selector_index: selector_index::SelectorIndex,
     /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the

@@ -6,6 +6,7 @@
 //! | [`dns`] | DNS server, forwarder and cache | DNS (`names`) |
 //! | [`host_stack`] | TCP/IP at each gateway, for packets that workers punt | host (`host`) |
 //! | [`guest`] | DHCP, router advertisements and migration for virtual machines | parsed on host, answered on control |
+//! | [`vhost_user`] | the back-end of vhost-user, which sets up a guest's rings | control |
 //! | [`health`] | health checks of service backends | probes on host, results on control |
 //! | [`snooping`] | IGMP and MLD snooping and querier | control |
 //! | [`pmtu`] | path MTU discovery to peers | control |
@@ -30,3 +31,4 @@ pub mod snooping;
 #[cfg(test)]
 mod testing;
 mod udp;
+pub mod vhost_user;

@@ -1,20 +1,28 @@
 //! `heddle guest`: creates the port of a virtual machine, prints what its hypervisor needs, and
 //! prepares its migration.
 
+use std::hash::{BuildHasher, RandomState};
+
 use clap::{Args, Subcommand, ValueEnum};
 use client::Client;
 use config::{Mobility, PortConfig};
+use dataplane::ids::MacAddr;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Failure;
+use super::guest_arguments::{self, LIBVIRT_MEMORY, QEMU_MEMORY};
+use super::names::Request;
 use super::object_flags::{EndpointKeys, Keys};
 use super::output::{print, print_json};
 
+/// A locally administered unicast address, apart from the derived ones.
+const RANDOM_MAC_PREFIX: u8 = 0x0a;
+
 #[derive(Debug, Subcommand)]
 pub(super) enum GuestCommand {
-    /// Create a guest's port and its TAP, and print what QEMU and libvirt need.
+    /// Create a guest's port with its TAP or vhost-user socket, and print what its hypervisor needs.
     #[command(mut_arg("kind", hide), mut_arg("io", hide), mut_arg("netns", hide))]
     Create {
         #[command(flatten)]
@@ -22,7 +30,7 @@ pub(super) enum GuestCommand {
         #[command(flatten)]
         keys: Box<EndpointKeys>,
     },
-    /// Print what QEMU and libvirt need for an existing guest.
+    /// Print what QEMU, libvirt and DPDK need for an existing guest.
     Show(Output),
     /// Let a guest migrate, and print its definition for `heddle guest import` on another host.
     Export {
@@ -37,7 +45,7 @@ pub(super) enum GuestCommand {
 pub(super) struct Output {
     /// The guest's name.
     name: String,
-    /// Print only QEMU's arguments, or only libvirt's XML.
+    /// Print only the arguments of QEMU or DPDK, or only libvirt's XML.
     #[arg(long)]
     format: Option<Hypervisor>,
 }
@@ -46,18 +54,20 @@ pub(super) struct Output {
 enum Hypervisor {
     Qemu,
     Libvirt,
+    Dpdk,
 }
 
 /// A guest as the daemon has planned it, with its allocated addresses.
 struct Inspected {
     guest: PortConfig,
-    /// Why it has no TAP.
+    /// Why it has no TAP or socket.
     waiting: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct NetworkMtu {
+struct NetworkKeys {
     mtu: u16,
+    parent: Option<String>,
 }
 
 fn hide(flag: clap::Arg) -> clap::Arg {
@@ -73,6 +83,7 @@ pub(super) fn run(client: &Client, command: GuestCommand) -> Result<(), Failure>
             }
             body["name"] = json!(output.name);
             body["kind"] = json!(PortConfig::GUEST_KIND);
+            choose_mac(client, &mut body);
             describe(client, &create(client, &body)?, output.format)
         }
         GuestCommand::Show(output) => {
@@ -90,9 +101,9 @@ pub(super) fn run(client: &Client, command: GuestCommand) -> Result<(), Failure>
     }
 }
 
-/// Creates a guest. It is removed again if it gets no TAP.
+/// Creates a guest. It is removed again if it gets no TAP or socket.
 fn create(client: &Client, body: &Value) -> Result<PortConfig, Failure> {
-    let request = super::names::Request {
+    let request = Request {
         method: Method::POST,
         collection: "endpoints",
         name: None,
@@ -101,7 +112,8 @@ fn create(client: &Client, body: &Value) -> Result<PortConfig, Failure> {
     let Inspected { guest, waiting } = parse(request.send(client)?)?;
     if let Some(reason) = waiting {
         client.call(Method::DELETE, &path(&guest.name), None)?;
-        return Err(Failure::failed(format!("cannot create the TAP: {reason}")));
+        let device = if guest.vhost_user.is_some() { "socket" } else { "TAP" };
+        return Err(Failure::failed(format!("cannot create the {device}: {reason}")));
     }
     Ok(guest)
 }
@@ -148,52 +160,48 @@ fn describe(
     format: Option<Hypervisor>,
 ) -> Result<(), Failure> {
     let PortConfig { name, network, addresses, .. } = guest;
-    let inspected = client.fetch(&format!("/v1/networks/{network}"))?;
-    let NetworkMtu { mtu } =
-        serde_json::from_value(inspected).map_err(Failure::version_mismatch)?;
-    let qemu = qemu_arguments(guest, mtu);
-    let libvirt = libvirt_interface(guest);
+    let NetworkKeys { mtu, .. } = inspect_network(client, network)?;
+    let qemu = guest_arguments::qemu(guest, mtu);
+    let libvirt = guest_arguments::libvirt(guest);
+    let dpdk = guest_arguments::dpdk(guest);
     match format {
         Some(Hypervisor::Qemu) => print(qemu),
         Some(Hypervisor::Libvirt) => print(libvirt),
+        Some(Hypervisor::Dpdk) => print(dpdk.ok_or_else(|| {
+            Failure::failed(format!("{name} has a TAP, and DPDK needs a guest with --vhost-user"))
+        })?),
         None => {
             let network = super::names::fetch(client).replace(network);
             let addresses: String =
                 addresses.iter().flat_map(|ip| [" ".to_owned(), ip.to_string()]).collect();
-            print(format!(
-                "guest {name} in network {network}{addresses}\n\nQEMU:\n{qemu}\n\nlibvirt:\n{libvirt}"
-            ))
+            let sections = match dpdk {
+                None => format!("QEMU:\n{qemu}\n\nlibvirt:\n{libvirt}"),
+                Some(dpdk) => format!(
+                    "QEMU:\n{qemu}\n\nQEMU's memory, in place of -m:\n{QEMU_MEMORY}\n\n\
+                     libvirt:\n{libvirt}\n\nlibvirt's memory:\n{LIBVIRT_MEMORY}\n\nDPDK:\n{dpdk}"
+                ),
+            };
+            print(format!("guest {name} in network {network}{addresses}\n\n{sections}"))
         }
     }
 }
 
-fn qemu_arguments(guest: &PortConfig, mtu: u16) -> String {
-    let name = &guest.name;
-    let tap = guest.tap();
-    let queues = guest.queues;
-    let mac = guest.mac.unwrap_or_default();
-    let mut backend = format!("-netdev tap,id=net-{name},ifname={tap},script=no,downscript=no");
-    let mut device = format!("-device virtio-net-pci,netdev=net-{name},mac={mac},host_mtu={mtu}");
-    if queues > 1 {
-        backend += &format!(",queues={queues}");
-        // One interrupt vector for each direction of a queue, one for the configuration and one for
-        // control.
-        device += &format!(",mq=on,vectors={}", 2 * queues + 2);
-    }
-    format!("{backend} {device}")
+fn inspect_network(client: &Client, name: &str) -> Result<NetworkKeys, Failure> {
+    let request = Request {
+        method: Method::GET,
+        collection: "networks",
+        name: Some(name.to_owned()),
+        body: None,
+    };
+    serde_json::from_value(request.send(client)?).map_err(Failure::version_mismatch)
 }
 
-/// It has no `<mtu>`, for which libvirt would need the right to change the TAP.
-fn libvirt_interface(guest: &PortConfig) -> String {
-    let mut lines = vec![
-        "<interface type='ethernet'>".to_owned(),
-        format!("  <mac address='{}'/>", guest.mac.unwrap_or_default()),
-        format!("  <target dev='{}' managed='no'/>", guest.tap()),
-        "  <model type='virtio'/>".to_owned(),
-    ];
-    if guest.queues > 1 {
-        lines.push(format!("  <driver queues='{}'/>", guest.queues));
+/// Gives a new guest on a LAN a random MAC address. The default follows from its name or its IP
+/// address, which a guest of another host may have too.
+fn choose_mac(client: &Client, body: &mut Value) {
+    let network = body["network"].as_str().and_then(|name| inspect_network(client, name).ok());
+    if body.get("mac").is_none() && network.is_some_and(|network| network.parent.is_some()) {
+        let [a, b, c, d, e, ..] = RandomState::new().hash_one(0).to_be_bytes();
+        body["mac"] = json!(MacAddr([RANDOM_MAC_PREFIX, a, b, c, d, e]).to_string());
     }
-    lines.push("</interface>".to_owned());
-    lines.join("\n")
 }

@@ -12,6 +12,7 @@ mod explain;
 mod fingerprint;
 mod generate;
 mod guest;
+mod guest_arguments;
 mod help;
 mod lab;
 mod log;

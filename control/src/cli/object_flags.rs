@@ -199,13 +199,23 @@ pub(super) struct EndpointKeys {
     /// it unchanged.
     #[arg(long)]
     dscp: Option<String>,
-    /// The user who may open a guest's TAP. Default: root.
+    /// Trust this endpoint's DHCP server to serve the guests of this host.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dhcp_server: Option<bool>,
+    /// Attach a guest by vhost-user instead of a TAP. heddle is the socket's server (default) or
+    /// client.
+    #[arg(long, value_name = "ROLE", num_args = 0..=1, require_equals = true, default_missing_value = "server")]
+    vhost_user: Option<String>,
+    /// The vhost-user socket. Default: /run/heddle/guests/NAME.sock.
+    #[arg(long, value_name = "PATH")]
+    socket: Option<String>,
+    /// The user who may open a guest's TAP or socket. Default: root.
     #[arg(long)]
     user: Option<String>,
-    /// The group that may open a guest's TAP.
+    /// The group that may open a guest's TAP or socket.
     #[arg(long)]
     group: Option<String>,
-    /// The number of queues with which the hypervisor opens a guest's TAP. Default: 1.
+    /// The number of queue pairs of a guest's device. Default: 1.
     #[arg(long, value_name = "N")]
     queues: Option<u32>,
 }

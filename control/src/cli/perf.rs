@@ -91,7 +91,7 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
+    /// Tables to measure: vhost-user, packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
     /// docker, mesh, firewall, pods, apps, changes, vpp, pipeline, generators, loss-free, shaper.
     /// Default: all but the last two.
     #[arg(value_parser = parse_table_name)]
@@ -105,10 +105,10 @@ pub(super) struct Compare {
     quick: bool,
     /// In the tables of TCP and in apps, compare only heddle's default settings with the main
     /// baseline, in N pairs of 50 ms. 200 pairs give a confidence interval of about 2 % on each
-    /// side. The tables packets, vpp, generators, loss-free and shaper take N longer rounds.
+    /// side. The tables vhost-user, packets, vpp, generators, loss-free and shaper take N longer rounds.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pairs: Option<NonZeroUsize>,
-    /// In the tables packets, loss-free, docker, mesh, firewall, pods, apps and vpp, measure only
+    /// In the tables vhost-user, packets, loss-free, docker, mesh, firewall, pods, apps and vpp, measure only
     /// the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
     rows: Vec<String>,

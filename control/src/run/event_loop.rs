@@ -1,10 +1,10 @@
 //! The control thread's event loop: signals, timers, key negotiation, cluster events, metrics and
 //! hot restart.
 
-use std::iter;
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
+use std::{io, iter};
 
 use api::metrics::Metrics;
 use base::systemd::tell_systemd;
@@ -16,6 +16,7 @@ use keys::Batch;
 use protocols::pmtu::{PathChange, Prober};
 use sd_notify::NotifyState;
 use switch::SwitchError;
+use tokio::net::unix::pipe;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -60,6 +61,8 @@ pub(super) struct EventLoop {
     signals: Signals,
     sa_batches: UnboundedReceiver<Batch>,
     cluster_events: UnboundedReceiver<ClusterEvent>,
+    /// An epoll instance. tokio has no other safe type for the readiness of any descriptor.
+    vhost_user_readiness: pipe::Receiver,
 }
 
 impl EventLoop {
@@ -74,7 +77,20 @@ impl EventLoop {
         let sa_batches = api.daemon.borrow_mut().take_sa_receiver().ok_or(RunError::Failed)?;
         let cluster_events =
             api.daemon.borrow_mut().take_cluster_events().ok_or(RunError::Failed)?;
-        Ok(Self { metrics, docker, cni, api, signals, sa_batches, cluster_events })
+        let epoll = api.daemon.borrow().switch().plane.vhost_user_readiness().try_clone_to_owned();
+        let vhost_user_readiness = epoll
+            .and_then(pipe::Receiver::from_owned_fd_unchecked)
+            .map_err(|error| RunError::System("watching vhost-user sockets", error))?;
+        Ok(Self {
+            metrics,
+            docker,
+            cni,
+            api,
+            signals,
+            sa_batches,
+            cluster_events,
+            vhost_user_readiness,
+        })
     }
 
     pub(super) async fn run(mut self) -> Result<(), RunError> {
@@ -148,6 +164,11 @@ impl EventLoop {
                 }
                 () = signal_or_timer(&guest_signal, guest_due) => daemon.borrow_mut().serve_guests()?,
                 () = signal_or_timer(&probe_signal, probe_due) => daemon.borrow_mut().run_reachability_probes(Instant::now().into_std()),
+                Ok(()) = self.vhost_user_readiness.readable() => {
+                    serve_vhost_user(&mut daemon.borrow_mut(), &self.vhost_user_readiness)?;
+                    // The API's tasks run even if a hypervisor never pauses.
+                    tokio::task::yield_now().await;
+                }
                 () = saturation_signal.notified() => daemon.borrow_mut().switch_mut().rebalance_readers()?,
                 () = health_results.notified() => daemon.borrow_mut().apply_health_checks()?,
                 () = next_membership_report(&igmp_reports, snooped_at + SNOOPING_INTERVAL) => {
@@ -218,6 +239,15 @@ async fn signal_or_timer(received: &Notify, due: Option<std::time::Instant>) {
 async fn next_membership_report(reports: &Notify, not_before: Instant) {
     sleep_until(not_before).await;
     reports.notified().await;
+}
+
+/// Clears `readiness` once no socket has a request.
+fn serve_vhost_user(daemon: &mut Daemon, readiness: &pipe::Receiver) -> Result<(), SwitchError> {
+    let serve = || match daemon.switch_mut().serve_vhost_user() {
+        Ok(false) => Err(io::ErrorKind::WouldBlock.into()),
+        result => Ok(result.map(drop)),
+    };
+    readiness.try_io(serve).unwrap_or(Ok(()))
 }
 
 fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {

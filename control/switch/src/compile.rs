@@ -310,9 +310,11 @@ fn uplink_row(uplink: &Uplink) -> Port {
     }
 }
 
-fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
+fn port_row(model: &Model, network: &Network, endpoint: &Endpoint) -> Port {
     let spec = &network.spec;
-    let identity = || Identity::new(endpoint.mac, endpoint.addresses.iter().map(|net| net.addr()));
+    let learned = model.learned_addresses(&endpoint.spec.name).map(Into::into);
+    let addresses = endpoint.addresses.iter().map(|net| net.addr()).chain(learned);
+    let identity = || Identity::new(endpoint.mac, addresses);
     let own_limit = endpoint.spec.limits.storm.map(|rate| rate.0);
     let storm_limit = own_limit.or(spec.overlay.is_some().then_some(overlay::MAX_BUM_RATE));
     Port {
@@ -337,13 +339,13 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
 
 /// The table row of the TAP that connects a network to the host. Like an uplink, it learns the MAC
 /// addresses behind a Linux bridge.
-fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
+fn host_port_row(model: &Model, network: &Network, endpoint: &Endpoint) -> Port {
     Port {
         identity: None,
         learns: network.spec.bridge().is_some(),
         bars: Bars::HOST_PORT.with(Features::CARD, network.spec.bridge().is_some()),
         mac_limit: u32::MAX,
-        ..port_row(network, endpoint)
+        ..port_row(model, network, endpoint)
     }
 }
 
@@ -359,13 +361,13 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 /// Replaces an endpoint's row, and updates its segment membership.
 fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint: &Endpoint) {
     let mut row = if endpoint.is_host_port() {
-        host_port_row(network, endpoint)
+        host_port_row(model, network, endpoint)
     } else {
         // Policies are compiled last, and continue the hit counts of this one.
         let policy = tables.port(endpoint.id).policy.clone();
-        Port { policy, ..port_row(network, endpoint) }
+        Port { policy, ..port_row(model, network, endpoint) }
     };
-    features::mark_guest(&mut row, model, endpoint);
+    features::mark_guest(&mut row, model, network, endpoint);
     features::mark_lan(&mut row, model, network, endpoint);
     set_port(tables, endpoint.id, row);
 }

@@ -199,6 +199,17 @@ impl Switch {
         Ok(())
     }
 
+    /// Applies `host.dedicated_cores`.
+    pub fn set_dedicated_cores(&mut self, are_dedicated: bool) -> Result<(), SwitchError> {
+        self.plane.set_dedicated_fill_depth(are_dedicated);
+        for worker in self.plane.workers() {
+            worker
+                .ask(move |worker| worker.set_dedicated(are_dedicated))
+                .map_err(plane::PlaneError::from)?;
+        }
+        Ok(())
+    }
+
     /// The core that each worker is really pinned to, if any. This wakes the workers.
     pub fn pinned_cores(&self) -> Result<Vec<Option<usize>>, dataplane::worker::WorkerError> {
         cores::pinned_cpus(&self.plane, &self.cores)

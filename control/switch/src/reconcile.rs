@@ -42,6 +42,16 @@ impl Switch {
         Ok(())
     }
 
+    /// Handles the requests of hypervisors. Returns false if there were none, after which the
+    /// caller waits for [more](crate::plane::Plane::vhost_user_readiness).
+    pub fn serve_vhost_user(&mut self) -> Result<bool, SwitchError> {
+        let had_requests = self.ports.serve_vhost_user(&self.plane)?;
+        if self.plane.mac_table.has_pending_flush() {
+            self.plane.sweep()?;
+        }
+        Ok(had_requests)
+    }
+
     /// Adds readers to a saturated veth. Call it after each
     /// [signal](crate::plane::Plane::saturation_signal).
     pub fn rebalance_readers(&mut self) -> Result<(), SwitchError> {

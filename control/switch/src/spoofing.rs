@@ -40,6 +40,8 @@ pub struct Finding {
     pub is_device: bool,
     /// Whether it is a LAN port. A host behind it has then claimed an address of the network.
     pub is_lan_port: bool,
+    /// Whether it is a guest.
+    pub is_guest: bool,
 }
 
 #[derive(Debug)]
@@ -55,6 +57,7 @@ struct Record {
     is_reported: bool,
     is_device: bool,
     is_lan_port: bool,
+    is_guest: bool,
 }
 
 /// The anti-spoofing counters of a port.
@@ -104,6 +107,7 @@ impl Spoofing {
             record.update(drops, elapsed_secs, now);
             let network = model.networks.get(&endpoint.spec.network);
             record.is_device = model.is_device_port(endpoint);
+            record.is_guest = model.guest(&endpoint.spec.name).is_some();
             let is_lan_port = model.is_lan_port(&endpoint.spec.name);
             let was_lan_port = std::mem::replace(&mut record.is_lan_port, is_lan_port);
             // The earlier drops of a port that has become a LAN port had another cause.
@@ -130,6 +134,7 @@ impl Record {
             is_reported,
             is_device: false,
             is_lan_port: false,
+            is_guest: false,
         }
     }
 
@@ -156,6 +161,7 @@ impl Record {
             has_other_mac: self.drops.spoofed_macs > self.drops.total() / 2,
             is_device: self.is_device,
             is_lan_port: self.is_lan_port,
+            is_guest: self.is_guest,
         })
     }
 }

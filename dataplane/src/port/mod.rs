@@ -17,6 +17,7 @@ mod steering;
 pub mod tap;
 pub mod udp;
 pub mod uso;
+pub mod vhost_user;
 
 // Under the loom model checker, only the AF_XDP rings are compiled, backed by heap memory.
 #[cfg(loom)]

@@ -159,6 +159,10 @@ enum PauseState {
 }
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
+const DEDICATED_HOLD_TIME: Nanos = Nanos(1_000_000_000);
+/// How often a worker with a dedicated core checks epoll, while it polls the ports that have had
+/// packets.
+const DEDICATED_EPOLL_INTERVAL: Nanos = Nanos(50_000);
 const MAX_DRAIN_PACKETS: usize = 1 << 16;
 
 impl<P: Pipeline> Worker<P> {
@@ -172,6 +176,12 @@ impl<P: Pipeline> Worker<P> {
         self.busy_poll = Polling::new(if is_enabled { self.policy.linger } else { Duration::ZERO });
     }
 
+    /// Sets whether the worker has its core to itself. It then polls each port until that has been
+    /// idle for a second.
+    pub fn set_dedicated(&mut self, is_dedicated: bool) {
+        self.schedule.hold_time = if is_dedicated { DEDICATED_HOLD_TIME } else { Nanos(0) };
+    }
+
     fn run(mut self) {
         // A core that does not exist leaves the worker unpinned. A CPU set cannot name all of those.
         if let Some(core) = self.policy.core.filter(|core| *core < rustix::thread::CpuSet::MAX_CPU)
@@ -180,6 +190,7 @@ impl<P: Pipeline> Worker<P> {
         }
         let mut events = Events::with_capacity(BATCH);
         let mut was_drained = false;
+        let mut next_epoll = Nanos(0);
         while self.is_running {
             if self.pause_state != PauseState::Running {
                 self.wait_for_command();
@@ -212,8 +223,12 @@ impl<P: Pipeline> Worker<P> {
             if !was_busy {
                 self.yield_core();
             }
-            // Check epoll in every iteration; otherwise a busy port would delay packets on other
+            if self.schedule.hold_time > Nanos(0) && !was_drained && now < next_epoll {
+                continue;
+            }
+            // Otherwise check epoll in every iteration, or a busy port would delay packets on other
             // ports.
+            next_epoll = Nanos(now.0 + DEDICATED_EPOLL_INTERVAL.0);
             let result = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.mark_readable(&events, result.is_ok());
         }
@@ -253,7 +268,9 @@ impl<P: Pipeline> Worker<P> {
                 continue;
             }
             let old_count = self.counters.packets.read();
-            if self.poll_port(port, self.schedule.budget(port), now) {
+            if self.poll_port(port, self.schedule.budget(port), now)
+                || self.schedule.is_held(port, now)
+            {
                 index += 1;
             } else {
                 self.schedule.hot_ports.remove(index);

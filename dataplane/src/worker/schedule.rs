@@ -23,6 +23,8 @@ pub(super) struct Schedule {
     pub(super) hot_ports: Vec<PortId>,
     /// By port number.
     shares: Vec<Share>,
+    /// How long a port stays hot after its last packet.
+    pub(super) hold_time: Nanos,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -31,10 +33,16 @@ struct Share {
     /// The time per packet in the last turn.
     packet_ns: u64,
     yields_until: Nanos,
+    hot_until: Nanos,
 }
 
 impl Share {
-    const NEW: Self = Self { budget: INITIAL_BUDGET, packet_ns: u64::MAX, yields_until: Nanos(0) };
+    const NEW: Self = Self {
+        budget: INITIAL_BUDGET,
+        packet_ns: u64::MAX,
+        yields_until: Nanos(0),
+        hot_until: Nanos(0),
+    };
 }
 
 impl Schedule {
@@ -60,9 +68,16 @@ impl Schedule {
         self.shares.get(port.index()).is_some_and(|share| now < share.yields_until)
     }
 
+    /// Whether a port stays hot although it is empty.
+    #[inline]
+    pub(super) fn is_held(&self, port: PortId, now: Nanos) -> bool {
+        self.shares.get(port.index()).is_some_and(|share| now < share.hot_until)
+    }
+
     /// Records a turn with at least one packet.
     pub(super) fn record_turn(&mut self, port: PortId, packets: usize, [start, end]: [Nanos; 2]) {
         let Some(share) = self.shares.get_mut(port.index()) else { return };
+        share.hot_until = Nanos(start.0 + self.hold_time.0);
         let duration = end.since(start);
         let packet_ns = duration.0 / packets.max(1) as u64;
         // The faster of two turns counts, so that a preemption does not shrink the batches.
@@ -100,6 +115,17 @@ mod tests {
     #[test]
     fn expensive_packets_get_one_quantum_and_at_least_one_packet() {
         assert_eq!(budgets([50_000, 900_000, 900_000, 100]), [5, 5, 1, 16]);
+    }
+
+    #[test]
+    fn an_empty_port_stays_hot_only_for_the_hold_time() {
+        let mut schedule = Schedule::default();
+        schedule.add(PORT);
+        schedule.record_turn(PORT, 1, [Nanos(67), Nanos(99)]);
+        assert!(!schedule.is_held(PORT, Nanos(99)));
+        schedule.hold_time = Nanos(1000);
+        schedule.record_turn(PORT, 1, [Nanos(100), Nanos(167)]);
+        assert_eq!([1099, 1100].map(|now| schedule.is_held(PORT, Nanos(now))), [true, false]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const GSO_TCPV4: u8 = 1;
 const GSO_TCPV6: u8 = 4;
 const GSO_UDP_L4: u8 = 5;
 /// A flag in [`Header::gso_type`] for TCP: CWR is set, and only the first segment keeps it.
-const GSO_ECN: u8 = 0x80;
+pub const GSO_ECN: u8 = 0x80;
 
 /// The header before a packet. Fields are in the machine's byte order, which is what TAP and
 /// AF_PACKET use unless told otherwise (`TUNSETVNETLE`, `TUNSETVNETBE`).

@@ -16,6 +16,7 @@ mod rates;
 mod shaper;
 mod table;
 mod tcp;
+mod vhost_user;
 mod vpp;
 
 use std::num::NonZeroUsize;
@@ -79,11 +80,12 @@ impl Selection {
     }
 }
 
-/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `apps`, `docker`,
+/// The rows that [`Selection::rows`] can select: those of the tables `packets`, `vhost-user`, `apps`, `docker`,
 /// `mesh`, `firewall`, `pods` and `vpp`.
 pub fn row_names() -> impl Iterator<Item = String> {
     let vpp_rows = vpp::WORKLOADS.map(str::to_owned);
     packets::row_names()
+        .chain(vhost_user::row_names())
         .chain(app_rows())
         .chain(docker::row_names())
         .chain(docker::firewall::row_names())
@@ -95,7 +97,8 @@ type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and
 /// the measuring function.
-const BENCHMARKS: [(&str, &str, Measure); 20] = [
+const BENCHMARKS: [(&str, &str, Measure); 21] = [
+    ("vhost-user", "small packets through vhost-user, on one core", vhost_user::measure),
     ("packets", "small packets, container to container", packets::measure),
     ("loss-free", "loss-free rates, container to container", packets::measure_loss_free),
     ("generators", "packet generators on one core", generators::measure),

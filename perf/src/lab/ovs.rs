@@ -30,6 +30,16 @@ impl Ovs {
     /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`],
     /// [`Error::NotReady`].
     pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self> {
+        Self::start_program(lab, container, "ovs-vswitchd", columns)
+    }
+
+    /// Like [`Ovs::start`], with another build of `ovs-vswitchd`.
+    pub(crate) fn start_program(
+        lab: &Lab,
+        container: &Container,
+        program: &str,
+        columns: &[&str],
+    ) -> Result<Self> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file_io("create", &directory, e))?;
         let mut ovs = Self { directory, daemons: Vec::new() };
@@ -44,7 +54,7 @@ impl Ovs {
         ovs.vsctl(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
         let (database, unixctl) = (ovs.db_address(), ovs.unixctl_option("switch"));
         let arguments = [&*database, &unixctl, "--disable-system"];
-        ovs.daemons.push(spawn(ovs.command("ovs-vswitchd", &arguments))?);
+        ovs.daemons.push(spawn(ovs.command(program, &arguments))?);
         ovs.vsctl(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
         Ok(ovs)
     }
@@ -94,6 +104,12 @@ impl Ovs {
         super::process::run(appctl.args(command.split(' ')))
     }
 
+    /// Replaces the bridge's OpenFlow rules.
+    pub(crate) fn replace_flows(&self, flows: &[String]) -> Result<()> {
+        self.run("ovs-ofctl", &["del-flows", "br0"])?;
+        flows.iter().try_for_each(|flow| self.run("ovs-ofctl", &["add-flow", "br0", flow]))
+    }
+
     pub(crate) fn vsctl(&self, arguments: &[&str]) -> Result<()> {
         let db_option = format!("--db={}", self.db_address());
         self.run("ovs-vsctl", &[&["--timeout=10", &db_option], arguments].concat())
@@ -120,7 +136,7 @@ impl Ovs {
         format!("--unixctl={}", self.file_path(&format!("{daemon}.ctl")))
     }
 
-    fn file_path(&self, name: &str) -> String {
+    pub(crate) fn file_path(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
     }
 }

@@ -182,15 +182,21 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
         return drop(drops::MALFORMED);
     };
     let source = header.source();
-    let is_icmp = packet.layers.protocol == protocol::ICMPV6;
-    // Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC
-    // 4862, 5.4.2; RFC 3810, 5.2.13).
-    let is_valid = identity.owns(source.into())
-        || source.is_unspecified() && (is_icmp || packet.layers.l4 == 0);
-    if !(is_valid || is_icmp && is_link_local_mld_report(source, packet)) {
+    if !is_valid_source(identity, source, packet) {
         return drop(drops::SPOOFED_IP);
     }
+    let is_icmp = packet.layers.protocol == protocol::ICMPV6;
     if is_icmp { check_ndp(identity, source, packet) } else { Continue(()) }
+}
+
+/// Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC 4862,
+/// 5.4.2; RFC 3810, 5.2.13).
+#[inline(always)]
+pub(super) fn is_valid_source(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> bool {
+    let is_icmp = packet.layers.protocol == protocol::ICMPV6;
+    identity.owns(source.into())
+        || source.is_unspecified() && (is_icmp || packet.layers.l4 == 0)
+        || is_icmp && is_link_local_mld_report(source, packet)
 }
 
 /// Whether a packet is an MLD report from any link-local address. A kernel's link-local address

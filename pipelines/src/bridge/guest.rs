@@ -5,20 +5,22 @@
 //! address, or from an IPv6 link-local address that does not follow from its MAC address (RFC
 //! 7217).
 
+use std::net::Ipv6Addr;
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::{MacAddr, PortId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Egress, Step, Verdict};
-use dataplane::wire::{icmpv6, protocol, udp};
+use dataplane::wire::{icmpv6, ipv6, protocol, udp};
 
-use super::{multicast, neighbor};
+use super::{anti_spoof, multicast, neighbor};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
-use crate::packet::headers::layer4;
+use crate::packet::headers::{layer3, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::tables::fdb::Key;
+use crate::tables::maps::Neighbor;
 use crate::tables::{Features, Tables};
 
 /// The UDP port of DHCP servers (RFC 2131, 4.1).
@@ -36,10 +38,15 @@ pub const RARP: [u8; 2] = [0x80, 0x35];
 pub(crate) const PORTS: [u16; 4] =
     [DHCP_SERVER_PORT, DHCP_CLIENT_PORT, DHCP6_CLIENT_PORT, DHCP6_SERVER_PORT];
 
+/// A port with any of these features has [this ingress step](receive).
+pub(crate) const SENDERS: Features = Features::GUEST.or(Features::TRUSTED_DHCP);
+
 /// The offset of the client's MAC address in a DHCP message.
 const CHADDR_OFFSET: usize = 28;
+/// The start of the MAC address of an IPv6 group (RFC 2464, 7).
+const IPV6_GROUP_PREFIX: [u8; 2] = [0x33, 0x33];
 
-/// The ingress step of a guest's port.
+/// The ingress step of a guest's port, or of a trusted DHCP server's.
 #[inline(never)]
 pub(super) fn receive(
     state: &WorkerState,
@@ -48,13 +55,20 @@ pub(super) fn receive(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    if from.port.bars.has(Features::STANDBY) {
+    let features = from.port.bars;
+    if features.has(Features::STANDBY) {
         return Break(multicast::punt(state, from, from.id));
+    }
+    if features.has(Features::TRUSTED_DHCP) {
+        punt_dhcp_reply(state, tables, from, addresses, packet)?;
+    }
+    if !features.has(Features::GUEST) {
+        return Continue(());
     }
     let is_local = addresses.is_to_group() || addresses.destination == from.gateway_mac;
     let needed = match (packet.layers.kind, udp_destination(packet)) {
         (Kind::Ipv4, Some(DHCP_CLIENT_PORT)) | (Kind::Ipv6, Some(DHCP6_CLIENT_PORT))
-            if from.port.identity.is_some() =>
+            if from.port.identity.is_some() && !features.has(Features::TRUSTED_DHCP) =>
         {
             return drop(drops::ROGUE_DHCP);
         }
@@ -62,14 +76,56 @@ pub(super) fn receive(
         (Kind::Ipv4, Some(DHCP_SERVER_PORT)) => Features::DHCP_SERVER.or(Features::DHCP_SNOOPING),
         (Kind::Ipv6, Some(DHCP6_SERVER_PORT)) => Features::IPV6_SERVER,
         (Kind::Ipv6, None) if is_local && is_router_solicitation(packet) => Features::IPV6_SERVER,
-        (Kind::Ipv6, None) if is_local => return answer_solicitation(from, packet),
+        (Kind::Ipv6, None) => {
+            answer_solicitation(tables, from, is_local, packet)?;
+            Features::NONE
+        }
         (Kind::Other, _) if packet.data().get(12..14) == Some(&RARP) => Features::MOVABLE,
-        _ => return Continue(()),
+        _ => Features::NONE,
     };
-    if from.port.bars.has(needed) && port_of(tables, from, addresses.source) == Some(from.id) {
+    let is_needed = features.has(needed)
+        || features.has(Features::LEARNS_ADDRESSES) && unknown_source(from, packet).is_some();
+    if is_needed && port_of(tables, from, addresses.source) == Some(from.id) {
         return Break(multicast::punt(state, from, from.id));
     }
     Continue(())
+}
+
+/// The egress of a flood's copy for the control plane, if that learns guests' addresses from the
+/// packet: a router or neighbour advertisement, or duplicate address detection.
+#[inline(always)]
+pub(crate) fn discovery_copy(
+    state: &WorkerState,
+    tables: &Tables,
+    segment: SegmentId,
+    packet: &Packet,
+) -> Option<Egress> {
+    if packet.layers.protocol != protocol::ICMPV6 {
+        return None;
+    }
+    discovery_port(state, tables, segment, packet).map(|port| Egress { port, segment })
+}
+
+#[inline(never)]
+fn discovery_port(
+    state: &WorkerState,
+    tables: &Tables,
+    segment: SegmentId,
+    packet: &Packet,
+) -> Option<PortId> {
+    let host = tables.segment(segment)?.host.as_ref()?.port;
+    let (ip, _) = layer3::<ipv6::Header>(packet).filter(|_| packet.layers.kind == Kind::Ipv6)?;
+    let is_needed = match *layer4::<u8>(packet)?.0 {
+        icmpv6::ROUTER_ADVERTISEMENT | icmpv6::NEIGHBOR_ADVERTISEMENT => true,
+        icmpv6::NEIGHBOR_SOLICITATION => ip.source().is_unspecified(),
+        _ => false,
+    };
+    let is_copied = is_needed
+        && tables.port(host).bars.has(Features::LEARNS_ADDRESSES)
+        && packet.layers.are_plain()
+        && packet.data().starts_with(&IPV6_GROUP_PREFIX)
+        && tables.port(packet.in_port).messages.as_ref()?.admits(state.now);
+    is_copied.then_some(host)
 }
 
 /// Punts a reply of the LAN's DHCP server to a guest whose lease heddle has to know.
@@ -106,15 +162,39 @@ fn snooped_client(
     (is_snooped && packet.layers.kind == Kind::Ipv4).then_some(port)
 }
 
-/// Answers a neighbour solicitation for the gateway, whatever its source address is.
-fn answer_solicitation(from: &Origin<'_>, packet: &mut Packet) -> Step {
-    if let Some(gateway) = from.gateway
-        && neighbor::target_address(packet).is_some_and(|target| gateway.owns(target.into()))
-        && neighbor::reply_solicitation(gateway.mac, icmpv6::ROUTER, packet).is_some()
-    {
-        return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
+/// Answers a neighbour solicitation that anti-spoofing might drop: one for the gateway from any
+/// address, and one for an endpoint from an unknown link-local address.
+fn answer_solicitation(
+    tables: &Tables,
+    from: &Origin<'_>,
+    is_local: bool,
+    packet: &mut Packet,
+) -> Step {
+    let Some(address) = neighbor::target_address(packet) else { return Continue(()) };
+    let gateway = from.gateway.filter(|gateway| is_local && gateway.owns(address.into()));
+    let endpoint_mac = || {
+        unknown_source(from, packet).filter(Ipv6Addr::is_unicast_link_local)?;
+        let mac = tables.neighbors.find(Neighbor { segment: from.segment, address })?;
+        let port = port_of(tables, from, mac.to_u64()).filter(|port| *port != from.id)?;
+        from.port.bars.between(tables.port(port).bars).is_none().then_some(mac)
+    };
+    let answer = match gateway {
+        Some(gateway) => Some((gateway.mac, icmpv6::ROUTER)),
+        None => endpoint_mac().map(|mac| (mac, 0)),
+    };
+    match answer.and_then(|(mac, flags)| neighbor::reply_solicitation(mac, flags, packet)) {
+        Some(()) => Break(Verdict::Reply(Egress { port: from.id, segment: from.segment })),
+        None => Continue(()),
     }
-    Continue(())
+}
+
+/// The IPv6 source address of a packet that anti-spoofing would drop for it.
+#[inline(always)]
+fn unknown_source(from: &Origin<'_>, packet: &Packet) -> Option<Ipv6Addr> {
+    let identity = from.port.identity.as_ref().filter(|_| packet.layers.kind == Kind::Ipv6)?;
+    let source = layer3::<ipv6::Header>(packet)?.0.source();
+    (!source.is_unspecified() && !anti_spoof::is_valid_source(identity, source, packet))
+        .then_some(source)
 }
 
 fn port_of(tables: &Tables, from: &Origin<'_>, mac: u64) -> Option<PortId> {

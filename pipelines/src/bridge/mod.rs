@@ -39,7 +39,7 @@ pub(crate) fn intercept(
     packet: &mut Packet,
 ) -> Step {
     const LAN: Features = Features::CARD.or(Features::BLOCKED);
-    if !from.port.bars.has(LAN.or(Features::GUEST)) {
+    if !from.port.bars.has(LAN.or(guest::SENDERS)) {
         Continue(())
     } else if from.port.bars.has(LAN) {
         lan::receive(state, tables, from, addresses, packet)

@@ -7,7 +7,7 @@ pub struct Features(u16);
 impl Features {
     /// The empty set.
     pub const NONE: Self = Self(0);
-    /// The port is the TAP of a virtual machine.
+    /// The port is a virtual machine's.
     pub const GUEST: Self = Self(1);
     /// The control plane answers the guest's DHCP requests.
     pub const DHCP_SERVER: Self = Self(1 << 1);
@@ -30,6 +30,11 @@ impl Features {
     /// On the port of a network's host stack: access rules identify the clients of the network's
     /// published ports by their addresses.
     pub const IDENTIFIES_CLIENTS: Self = Self(1 << 9);
+    /// The control plane learns the guest's IPv6 addresses. On the port of a network's host stack:
+    /// it gets a copy of the flooded neighbour discovery messages that it needs for that.
+    pub const LEARNS_ADDRESSES: Self = Self(1 << 10);
+    /// The endpoint's DHCP server may serve guests, so the control plane reads its replies to them.
+    pub const TRUSTED_DHCP: Self = Self(1 << 11);
     /// The port's link is down, so it gets no floods. A zero-copy driver would keep them in its
     /// transmit ring, and send them when the link is back.
     pub const NO_CARRIER: Self = Self(1 << 13);

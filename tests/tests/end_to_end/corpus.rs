@@ -79,6 +79,7 @@ test_cases! {
     mutated_dns_messages_are_handled: fuzz("names", 50_000, run_dns),
     mutated_gossip_datagrams_are_handled: fuzz("datagram", 20_000, run_gossip),
     mutated_cluster_requests_are_handled: fuzz("request", 10_000, with_lossy_utf8(run_cluster_requests)),
+    mutated_ring_scripts_are_handled: fuzz("rings", 500, |script| _ = virtio::run_rings(script)),
     mutated_plugin_requests_are_handled: fuzz("plugins", 30, with_lossy_utf8(run_plugin_requests)),
 }
 

@@ -6,7 +6,7 @@ use model::{Model, Network, Origin};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
-use switch::plane::{Device, Owner, sum};
+use switch::plane::{Device, Owner, VhostUserStatus, sum};
 
 use super::table::{Table, or_dash};
 
@@ -140,7 +140,7 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
     };
     let (io, mac) = match &port.device {
         Device::Driven { drive, link, .. } => (Some(drive.to_string()), link.mac.to_string()),
-        _ => (None, String::new()),
+        _ => (port.vhost_user_status().as_ref().map(describe_vhost_user), String::new()),
     };
     let row = Port {
         name: port.label(switch.inventory.model()),
@@ -172,7 +172,9 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
                 .guest(&endpoint.spec.name)
                 .map_or(endpoint.mac, |guest| guest.mac)
                 .to_string(),
-            addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+            addresses: (endpoint.addresses.iter().map(ToString::to_string))
+                .chain(model.learned_addresses(&endpoint.spec.name).map(|ip| format!("{ip}/128")))
+                .collect(),
             ..row
         },
         Owner::Uplink(_) => as_uplink(row),
@@ -184,6 +186,13 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
     }
 }
 
+fn describe_vhost_user(status: &VhostUserStatus) -> String {
+    match status.queues {
+        0 | 1 => "vhost-user".to_owned(),
+        queues => format!("vhost-user, {queues} queues"),
+    }
+}
+
 /// Why an open port does not forward everything.
 fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
     if let Some((_, other)) = switch.loops().iter().find(|(blocked, _)| *blocked == port.name()) {
@@ -192,6 +201,9 @@ fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
     let Some(guest) = switch.inventory.model().guest(port.name()) else {
         return port.narrow.as_ref().map(ToString::to_string);
     };
+    if let Some(problem) = port.vhost_user_status().and_then(|status| status.problem) {
+        return Some(format!("stopped: {problem}"));
+    }
     let problem = match (guest.is_standby, port.has_carrier()) {
         (false, true) => return None,
         (false, false) => "no guest attached",

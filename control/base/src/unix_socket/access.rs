@@ -62,6 +62,16 @@ pub fn group_id(group: &str) -> Option<u32> {
     lookup_id(&Accounts::load().etc_group, group).or_else(|| group.parse().ok())
 }
 
+/// Whether `group` is the primary group `gid` of the user `uid`, or lists that user.
+pub fn is_in_group(uid: u32, gid: u32, group: u32) -> bool {
+    let accounts = Accounts::load();
+    let name_of = |text, id: u32| find_entry(text, 2, &id.to_string())?.first().copied();
+    let user = name_of(&accounts.etc_passwd, uid);
+    gid == group
+        || name_of(&accounts.etc_group, group)
+            .is_some_and(|name| accounts.is_member(name, user, gid))
+}
+
 /// The role of the client of `stream`. The users in `viewers` have read-only access.
 pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     let Ok(peer) = stream.peer_cred() else { return Role::Stranger };

@@ -56,12 +56,7 @@ impl Socket {
     /// Listens on `path`, creating its directory if necessary and replacing a stale socket. The
     /// users and groups in `clients` get access in addition to the owner.
     pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
-        if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            let mut builder = fs::DirBuilder::new();
-            let result = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
-            result.map_err(io_error("create", directory))?;
-        }
-        remove_stale_socket(path)?;
+        prepare_path(path)?;
         let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
         let admin_gid = clients.and_then(|clients| clients.admin_gid);
@@ -129,6 +124,20 @@ impl Drop for Socket {
         // If the socket file cannot be removed, the next process replaces it as stale.
         let _ = fs::remove_file(&self.path);
     }
+}
+
+/// Prepares `path` for a new socket: creates its directory, and removes a stale socket.
+pub fn prepare_path(path: &Path) -> Result<(), SocketError> {
+    create_directory(path)?;
+    remove_stale_socket(path)
+}
+
+/// Creates the directory of the socket at `path`.
+pub fn create_directory(path: &Path) -> Result<(), SocketError> {
+    let Some(directory) = path.parent() else { return Ok(()) };
+    let mut builder = fs::DirBuilder::new();
+    let result = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
+    result.map_err(io_error("create", directory))
 }
 
 fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SocketError {

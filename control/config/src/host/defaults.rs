@@ -15,11 +15,12 @@ pub(super) const FORMAT: Format<bool> = Format::new(Shape::Keywords(VERSIONS), |
 });
 
 /// The keys whose defaults the newest version reverses, each with the effect of that.
-const VERSIONED_KEYS: [(Key<bool>, &str); 4] = [
+const VERSIONED_KEYS: [(Key<bool>, &str); 5] = [
     (HostKeys::cluster_dns, "containers resolve those of other hosts"),
     (HostKeys::route_swarm_subnets, "the host keeps its routes to a swarm's subnets"),
     (HostKeys::last_drop_is_policy, "a last DROP in FORWARD does not block heddle"),
     (HostKeys::reject_outgoing, "outgoing connections that no rule allows fail at once"),
+    (HostKeys::learn_guest_addresses, "guests use IPv6 addresses from their LAN's router"),
 ];
 
 /// Reads one of the [`VERSIONED_KEYS`].
@@ -45,27 +46,31 @@ impl HostConfig {
 mod tests {
     use crate::Configuration;
 
-    /// The four keys, and the number of pending changes.
-    fn read(keys: &str) -> ([bool; 4], usize) {
+    /// The five keys, and the number of pending changes.
+    fn read(keys: &str) -> ([bool; 5], usize) {
         let file = Configuration::parse(&format!("[host]\n{keys}"), "test").unwrap();
         let values = [
             file.host.cluster_dns,
             file.host.route_swarm_subnets,
             file.host.last_drop_is_policy,
             file.host.reject_outgoing,
+            file.host.learn_guest_addresses,
         ];
         (values, file.changes_of_newest_defaults().len())
     }
 
     #[test]
     fn single_keys_override_the_defaults_of_a_version() {
-        assert_eq!(read(""), ([false, true, false, false], 4));
+        assert_eq!(read(""), ([false, true, false, false, false], 5));
         assert_eq!(
             read("cluster_dns = true\nreject_outgoing = false"),
-            ([true, true, false, false], 2)
+            ([true, true, false, false, false], 3)
         );
-        assert_eq!(read("defaults = '0.5'"), ([true, false, true, true], 0));
-        assert_eq!(read("defaults = '0.5'\ncluster_dns = false"), ([false, false, true, true], 0));
+        assert_eq!(read("defaults = '0.5'"), ([true, false, true, true, true], 0));
+        assert_eq!(
+            read("defaults = '0.5'\ncluster_dns = false"),
+            ([false, false, true, true, true], 0)
+        );
         for value in ["0.5", "'0.6'"] {
             let error =
                 Configuration::parse(&format!("[host]\ndefaults = {value}"), "test").unwrap_err();

@@ -61,8 +61,12 @@ pub struct HostConfig {
     pub last_drop_is_policy: bool,
     /// Whether an outgoing connection that no access rule allows is rejected instead of dropped.
     pub reject_outgoing: bool,
+    /// Whether a guest may use the IPv6 addresses that it forms from the prefixes of its LAN.
+    pub learn_guest_addresses: bool,
     /// Whether a worker polls for a moment before it sleeps.
     pub busy_poll: bool,
+    /// Whether nothing else runs on the workers' cores, so that they poll while there is traffic.
+    pub dedicated_cores: bool,
 }
 
 /// Whether flows are offloaded to the kernel.
@@ -131,7 +135,7 @@ keys! {
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
     /// The version whose [defaults](upgrading.md#new-defaults) apply. `heddle setup` writes "0.5",
-    /// which reverses those of the next four keys.
+    /// which reverses those of the next five keys.
     defaults: bool = defaults::FORMAT, default: "0.4";
     /// Let the containers of the driver `heddle` [resolve the names of other
     /// hosts](docker.md#dns-and-services) without `--dns`.
@@ -145,9 +149,15 @@ keys! {
     /// [Reject](policy.md#rejecting) an outgoing connection that no access rule matches, or only
     /// `deny any`, so that it fails at once.
     reject_outgoing: bool = BOOLEAN, default: false;
+    /// Let anti-spoofing [learn the IPv6 addresses](guests.md#addresses-from-a-lans-router) that a
+    /// guest forms from the prefixes of its LAN's router.
+    learn_guest_addresses: bool = BOOLEAN, default: false;
     /// Let a worker poll for up to 0.2 ms after a packet before it sleeps, which saves wake-ups and
     /// costs CPU time.
     busy_poll: bool = BOOLEAN, default: true;
+    /// The workers have [their cores to themselves](devices.md#queues-and-workers), and poll a port
+    /// until it has been idle for a second. That lowers the latency, and takes the whole core.
+    dedicated_cores: bool = BOOLEAN, default: false;
     /// Implementation of ESP's ciphers. auto is AWS-LC. heddle is [heddle's own
     /// AES-GCM](../../SECURITY.md#cryptography), for processors with AES-NI and AVX.
     crypto: Crypto = CRYPTO_FORMAT, default: "auto", restart: host.crypto;
@@ -224,8 +234,13 @@ impl HostConfig {
             route_swarm_subnets: versioned(fields, HostKeys::route_swarm_subnets),
             last_drop_is_policy: versioned(fields, HostKeys::last_drop_is_policy),
             reject_outgoing: versioned(fields, HostKeys::reject_outgoing),
+            learn_guest_addresses: versioned(fields, HostKeys::learn_guest_addresses),
             busy_poll: fields.get(HostKeys::busy_poll),
+            dedicated_cores: fields.get(HostKeys::dedicated_cores),
         };
+        if host.dedicated_cores && !host.busy_poll {
+            fields.conflict("dedicated_cores", true, "false, or no such key, without `busy_poll`");
+        }
         if host.swarm_setup && !fields.has("swarm") {
             fields.forbid(&["swarm_setup"], "without `swarm`", "with `swarm`, the engine's socket");
         }

@@ -79,6 +79,9 @@ impl Device {
         Some(match kind {
             DeviceKind::Guest => {
                 fields.forbid(&["netns", "io"], &with_kind, "for kind = \"veth\" or \"device\"");
+                if fields.has("vhost_user") {
+                    return Some(Self::Memory);
+                }
                 let name = fields.explicit(Keys::device).unwrap_or_else(|| default_tap_name(port));
                 Self::Existing { netns: None, name, io: Io::AfPacket }
             }

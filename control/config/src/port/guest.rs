@@ -1,6 +1,6 @@
 //! A guest: a `[[port]]` table or an endpoint with `kind = "guest"`.
 //!
-//! A guest has a TAP, which heddle creates for a hypervisor, and an endpoint on that TAP. The
+//! A guest has a TAP or a vhost-user socket for its hypervisor, and an endpoint on that. The
 //! endpoint has the guest's addresses only while the guest is on this host.
 
 use base::hash::fnv1a;
@@ -10,6 +10,7 @@ use super::PortConfig;
 use super::device::DeviceKind;
 use super::keys::PortKeys as Keys;
 use super::remote::Remote;
+use super::vhost_user::VhostUser;
 use crate::document::values::{is_name, parse_string};
 use crate::document::{Fields, Format};
 use crate::network::NetworkConfig;
@@ -17,7 +18,8 @@ use crate::network::mac::derive_mac;
 use crate::schema::shape::Shape;
 
 /// The keys that only a guest has.
-pub(super) const GUEST_KEYS: [&str; 5] = ["user", "group", "queues", "movable", "standby"];
+pub(super) const GUEST_KEYS: [&str; 7] =
+    ["vhost_user", "socket", "user", "group", "queues", "movable", "standby"];
 
 /// The start of a TAP's default name, and the room that is left after it.
 const TAP_PREFIX: &str = "hdv-";
@@ -57,6 +59,7 @@ impl PortConfig {
     /// definition lists.
     pub(super) fn read_guest_keys(&mut self, fields: &mut Fields<'_>) {
         self.is_guest = true;
+        self.vhost_user = VhostUser::read(fields, &self.name);
         self.mobility = match (fields.explicit(Keys::movable), fields.get(Keys::standby)) {
             (Some(false), true) => {
                 fields.conflict("movable", false, "true, or no such key, with `standby`");
@@ -148,6 +151,10 @@ mod tests {
         assert_eq!((guest.tap(), guest.mobility), ("hdv-vm1", Mobility::Standby));
         assert_eq!(PortConfig::from_json(guest.to_json()), Ok(guest));
         assert_eq!(default_tap_name("a-rather-long-name").len(), 15);
+
+        let guest = PortConfig::from_json(body(json!({ "vhost_user": "client" }))).unwrap();
+        assert_eq!(guest.to_json()["socket"], "/run/heddle/guests/vm1.sock");
+        assert_eq!(PortConfig::from_json(guest.to_json()), Ok(guest));
     }
 
     #[test]
@@ -158,6 +165,11 @@ mod tests {
             (json!({ "lan": true }), "lan"),
             (json!({ "standby": true, "movable": false, "allocate": false }), "movable"),
             (json!({ "kind": "memory", "queues": 2 }), "queues"),
+            (json!({ "socket": "/run/a" }), "socket"),
+            (json!({ "vhost_user": "server", "socket": "/run/a,server=on" }), "socket"),
+            (json!({ "vhost_user": "server", "device": "tap0" }), "device"),
+            (json!({ "vhost_user": "server", "queues": 129 }), "queues"),
+            (json!({ "vhost_user": "client", "user": "qemu" }), "socket"),
         ] {
             let problems = PortConfig::from_json(body(keys)).unwrap_err();
             assert!(problems[0].to_string().contains(key), "{}", problems[0]);

@@ -1,5 +1,7 @@
 //! The keys of `[[port]]`.
 
+use std::path::PathBuf;
+
 use dataplane::ids::MacAddr;
 
 use super::device::{DeviceKind, NETNS};
@@ -7,6 +9,7 @@ use super::dscp::{DSCP, Dscp};
 use super::guest::{ACCOUNT, Mobility};
 use super::limits::LIMITS;
 use super::mirror::{MIRROR_TO, Mirror};
+use super::vhost_user::{SOCKET, VhostUserRole};
 use super::{Address, PORT_ADDRESS, PortConfig};
 use crate::device::{Io, Netns};
 use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
@@ -33,7 +36,7 @@ keys! {
     name: String = NAME, required: "the port's name", json: port.name;
     /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a
     /// device for a container engine to move; veth: heddle creates a veth pair and keeps one end;
-    /// device: an existing device, left unchanged; guest: heddle creates a TAP device for a
+    /// device: an existing device, left unchanged; guest: a TAP device or a vhost-user socket for a
     /// [virtual machine](../guide/guests.md); memory and pcap: for tests and `heddle replay`.
     kind: DeviceKind = DeviceKind::FORMAT,
         required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"guest\", \"memory\" or \"pcap\"",
@@ -85,11 +88,21 @@ keys! {
     /// [Mirror](policy.md#mirroring) all packets that the endpoint sends and receives to this port,
     /// which must not itself be mirrored.
     mirror_to: String = MIRROR_TO, json: port.mirror.as_ref().map(Mirror::to_json);
-    /// User who may open a guest's TAP. Without `user` and `group`, only root may.
+    /// Trust this endpoint's DHCP server to [serve the guests](../guide/guests.md#on-your-lan) of
+    /// this host.
+    dhcp_server: bool = BOOLEAN, default: false,
+        json: Self::dhcp_server.unless_default(port.dhcp_server);
+    /// Attach a guest by [vhost-user](../guide/guests.md#vhost-user) instead of a TAP, with heddle
+    /// as the socket's server or client.
+    vhost_user: VhostUserRole = VhostUserRole::FORMAT,
+        json: text::opt_string(port.vhost_user.as_ref().map(|vhost_user| vhost_user.role));
+    /// Path of the vhost-user socket. The default is `/run/heddle/guests/NAME.sock`.
+    socket: PathBuf = SOCKET, json: port.vhost_user.as_ref().map(|vhost_user| &vhost_user.socket);
+    /// User who may open a guest's TAP or socket. Without `user` and `group`, only root may.
     user: String = ACCOUNT, json: port.user;
-    /// Group that may open a guest's TAP. With `user` as well, a process must match both.
+    /// Group that may open a guest's TAP or socket. With `user` as well, a process must match both.
     group: String = ACCOUNT, json: port.group;
-    /// Number of queues with which the hypervisor opens a guest's TAP.
+    /// Number of queue pairs of a guest's device.
     queues: u16 = integer!(1, 256), default: 1, json: port.is_guest.then_some(port.queues);
     /// Let a guest [migrate](../guide/guests.md#migration) to a host that has it as `standby`. It
     /// then has only the addresses in `address`.

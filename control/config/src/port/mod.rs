@@ -9,6 +9,7 @@ pub(crate) mod limits;
 pub(crate) mod mirror;
 pub(crate) mod remote;
 pub(crate) mod selectors;
+pub(crate) mod vhost_user;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -27,6 +28,7 @@ use self::keys::PortKeys as Keys;
 use self::limits::Limits;
 use self::mirror::Mirror;
 use self::selectors::{ApiKeys, Selectors};
+use self::vhost_user::VhostUser;
 use crate::device::Device;
 use crate::document::{Fields, Format, values};
 use crate::network::subnet::Family;
@@ -64,11 +66,16 @@ pub struct PortConfig {
     pub mirror: Option<Mirror>,
     /// Whether a LAN is behind the port, whose hosts use addresses that heddle does not know.
     pub lan: bool,
-    /// Whether the port is a virtual machine's. Its `device` is then the TAP that heddle creates.
+    /// Whether the endpoint's DHCP server may serve the guests of this host.
+    pub dhcp_server: bool,
+    /// Whether the port is a virtual machine's. Its `device` is then the TAP that heddle creates,
+    /// or with `vhost_user` rings in memory.
     pub is_guest: bool,
-    /// The user who may open a guest's TAP.
+    /// The socket of a guest that has no TAP.
+    pub vhost_user: Option<VhostUser>,
+    /// The user who may open a guest's TAP or socket.
     pub user: Option<String>,
-    /// The group that may open a guest's TAP.
+    /// The group that may open a guest's TAP or socket.
     pub group: Option<String>,
     /// The number of queues that a guest's hypervisor opens.
     pub queues: u16,
@@ -148,7 +155,9 @@ impl PortConfig {
             policy: Arc::new(Policy::read(fields, keys::POLICY_KEYS)),
             dscp: fields.get(Keys::dscp),
             mirror: Mirror::read(fields),
+            dhcp_server: fields.get(Keys::dhcp_server),
             is_guest: false,
+            vhost_user: None,
             user: None,
             group: None,
             queues: Keys::queues.default(),

@@ -21,6 +21,8 @@ swarm  = "/run/docker.sock"
 swarm_setup = true
 defaults = "0.5"
 reject_outgoing = false
+learn_guest_addresses = true
+dedicated_cores = false
 cluster_dns = true
 route_swarm_subnets = false
 last_drop_is_policy = true
@@ -144,6 +146,14 @@ group   = "kvm"
 queues  = 2
 movable = true
 standby = false
+
+[[port]]
+network = "web"
+name    = "vm2"
+kind    = "guest"
+vhost_user  = "server"
+socket      = "/run/vm2.sock"
+dhcp_server = true
 
 [[service]]
 name       = "front"
@@ -309,7 +319,7 @@ fn omitted_keys_equal_their_documented_defaults() {
     // The documented defaults are those of a file without `host.defaults`.
     let without_version = json!({ "host": {
         "cluster_dns": true, "route_swarm_subnets": false, "last_drop_is_policy": true,
-        "reject_outgoing": true,
+        "reject_outgoing": true, "learn_guest_addresses": true,
     } });
     for example in example_configs().into_iter().chain([without_version]) {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {

@@ -30,7 +30,8 @@ use crate::{
 
 const MAX_REMOTES: usize = 1_000_000;
 
-/// Identifies a device: its namespace (`None` for heddle's own) and its name there.
+/// Identifies a device: its namespace (`None` for heddle's own) and its name there, or the path of
+/// a vhost-user socket.
 type DeviceKey = (Option<Netns>, String);
 
 /// Indexes the objects accepted so far, and validates each new object against them. The `add_`
@@ -354,7 +355,8 @@ impl ObjectValidator {
         } else {
             return None;
         };
-        Some(name_conflict("device", name, expected))
+        let key = if port.vhost_user.is_some() { "socket" } else { "device" };
+        Some(name_conflict(key, name, expected))
     }
 }
 
@@ -367,5 +369,8 @@ fn vips(service: &Service) -> Vec<Address> {
 }
 
 fn device_key(port: &PortConfig) -> Option<DeviceKey> {
+    if let Some(vhost_user) = &port.vhost_user {
+        return Some((None, vhost_user.socket.display().to_string()));
+    }
     Some((port.device.netns().cloned(), port.device.name()?.to_owned()))
 }

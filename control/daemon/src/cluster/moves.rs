@@ -73,8 +73,10 @@ impl VacatedAddresses {
             else {
                 continue;
             };
-            if matches!(old.spec.device, config::Device::Existing { .. }) && old.spec.mac.is_some()
-            {
+            // A vhost-user guest's device is `Memory`.
+            let is_machine =
+                matches!(old.spec.device, config::Device::Existing { .. } | config::Device::Memory);
+            if is_machine && old.spec.mac.is_some() {
                 let addresses = old.spec.addresses.iter();
                 self.0.extend(
                     addresses.map(|address| ((old.spec.network.clone(), address.ip), false)),

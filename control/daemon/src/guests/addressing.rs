@@ -7,9 +7,10 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use config::service::BackendTarget;
 use ipnet::Ipv4Net;
+use pipelines::tables::Features;
 use protocols::guest::{Message, Settings, dhcp, router};
 
-use super::Attachment;
+use super::{Attachment, is_card};
 use crate::Daemon;
 
 /// A lease whose end differs by less than this from the recorded one is the same lease.
@@ -56,7 +57,9 @@ impl Daemon {
         if request.ends_lease() {
             self.end_lease(attachment)?;
         }
-        self.send_to_lan(&attachment.network, &request.into_frame());
+        self.send_to_members(&attachment.network, &request.into_frame(), |id, port| {
+            is_card(port) || port.bars.has(Features::TRUSTED_DHCP) && id != attachment.endpoint.id
+        });
         Some(())
     }
 

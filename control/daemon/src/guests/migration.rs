@@ -11,7 +11,6 @@
 //! | a static peer in the network's `peers` | a movable guest, or a remote of another such peer |
 //! | a member of the cluster | a movable guest, once that member's signed record of it has arrived too |
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
@@ -124,8 +123,7 @@ impl Daemon {
     }
 
     pub(super) fn on_notice(&mut self, event: &Event, notice: &Notice) -> Option<()> {
-        let networks = &self.local.model().networks;
-        let network = Arc::clone(networks.values().find(|network| network.host == event.subject)?);
+        let network = self.network_at(event.subject)?;
         let sender = self.sender_at(&network, event.from)?;
         match *notice {
             Notice::Location { mac, age, arrived } => {

@@ -2,6 +2,7 @@
 //! and runs their timers.
 
 mod addressing;
+mod learning;
 mod migration;
 
 use std::collections::HashMap;
@@ -14,6 +15,7 @@ use dataplane::pipeline::Egress;
 use model::{Endpoint, Guest, GuestState, Model, Network};
 use pipelines::tables::{Features, Port, Role};
 use protocols::guest::notice::Notice;
+use protocols::guest::validation::Validator;
 use protocols::guest::{Event, Message};
 use protocols::snooping::Outgoing;
 use switch::SwitchError;
@@ -37,6 +39,8 @@ pub(crate) struct GuestTimers {
     /// Until when each guest has used up its rate of changes, by its network's host stack and its
     /// MAC address.
     busy_until: HashMap<(PortId, MacAddr), Instant>,
+    /// For each network that learns its guests' addresses, by the port of its host stack.
+    validators: HashMap<PortId, Validator>,
     /// The key of this process's source address in notices.
     sender: RandomState,
 }
@@ -63,7 +67,8 @@ impl Attachment {
 impl Daemon {
     /// When [`Daemon::serve_guests`] has to be called even if no frame arrives.
     pub fn next_guest_timer(&self) -> Option<Instant> {
-        self.guests.next_notices.values().min().copied()
+        let validators = self.guests.validators.values().filter_map(Validator::next_timer);
+        self.guests.next_notices.values().copied().chain(validators).min()
     }
 
     /// Handles the frames of guests and the notices of other hosts, and sends the notices that are
@@ -75,9 +80,15 @@ impl Daemon {
                     self.local.switch.receive_loop_probe(event.from, probe)?;
                 }
                 Message::Notice(notice) => _ = self.on_notice(&event, notice),
+                Message::Discovery(message) if event.subject != event.from => {
+                    if let Some(network) = self.network_at(event.subject) {
+                        self.on_discovery(&network, &event, message);
+                    }
+                }
                 _ => _ = self.on_guest_frame(event),
             }
         }
+        self.run_validators();
         self.send_due_notices();
         // Last, so that a slow disk does not delay a move.
         self.local.store_guest_states();
@@ -94,6 +105,10 @@ impl Daemon {
         }
         let model = self.local.model().clone();
         self.guests.earlier_arrivals.retain(|name, _| model.guest(name).is_some());
+        self.guests.validators.retain(|host, _| {
+            let mut networks = model.networks.values();
+            networks.any(|network| network.host == *host && model.learns_guest_addresses(network))
+        });
         for attachment in
             model.guests().filter_map(|guest| Attachment::named(&model, &guest.config.name))
         {
@@ -107,8 +122,7 @@ impl Daemon {
     }
 
     fn on_guest_frame(&mut self, event: Event) -> Option<()> {
-        let name = self.local.switch.ports.port(event.subject)?.name().to_owned();
-        let mut attachment = Attachment::named(self.local.model(), &name)?;
+        let mut attachment = self.guest_at(event.subject)?;
         if event.from != event.subject {
             let Message::Dhcp(reply) = event.message else { return None };
             return self.deliver_lan_reply(&attachment, reply);
@@ -118,9 +132,18 @@ impl Daemon {
         }
         if attachment.guest.is_standby || matches!(event.message, Message::Rarp) {
             self.on_arrival(&attachment)?;
-            attachment = Attachment::named(self.local.model(), &name)?;
+            attachment = self.guest_at(event.subject)?;
+        } else if let (Some(source), Message::Other | Message::Discovery(_)) =
+            (event.ipv6_source, &event.message)
+            && self.local.model().learns_guest_addresses(&attachment.network)
+        {
+            self.on_unknown_source(&attachment, source);
         }
         self.answer_request(&attachment, event.message)
+    }
+
+    fn guest_at(&self, port: PortId) -> Option<Attachment> {
+        Attachment::named(self.local.model(), self.local.switch.ports.port(port)?.name())
     }
 
     fn is_attached(&self, attachment: &Attachment) -> bool {
@@ -164,11 +187,11 @@ impl Daemon {
     }
 
     fn send_to_lan(&self, network: &Network, frame: &[u8]) {
-        self.send_to_members(network, frame, is_card);
+        self.send_to_members(network, frame, |_, port| is_card(port));
     }
 
     fn send_to_hosts(&self, network: &Network, frame: &[u8]) {
-        self.send_to_members(network, frame, |port| {
+        self.send_to_members(network, frame, |_, port| {
             is_card(port) || matches!(port.role, Role::Tunnel(_))
         });
     }
@@ -177,14 +200,20 @@ impl Daemon {
         self.send_to_hosts(network, &notice.frame(self.guests.sender.hash_one(network.id)));
     }
 
-    fn send_to_members(&self, network: &Network, frame: &[u8], is_selected: fn(&Port) -> bool) {
+    fn send_to_members(
+        &self,
+        network: &Network,
+        frame: &[u8],
+        is_selected: impl Fn(PortId, &Port) -> bool,
+    ) {
         let tables = self.local.switch.plane.tables();
         let members = tables.segment(network.id).into_iter().flat_map(|row| row.members.iter());
-        let frames = members.filter(|port| is_selected(tables.port(**port))).map(|port| Outgoing {
-            host: network.host,
-            to: Some(Egress { port: *port, segment: network.id }),
-            frame: frame.into(),
-        });
+        let frames =
+            members.filter(|port| is_selected(**port, tables.port(**port))).map(|port| Outgoing {
+                host: network.host,
+                to: Some(Egress { port: *port, segment: network.id }),
+                frame: frame.into(),
+            });
         self.local.switch.plane.send_from_host_stack(frames.collect());
     }
 }

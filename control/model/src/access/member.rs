@@ -134,13 +134,16 @@ impl<'m> Member<'m> {
         }
     }
 
-    /// Its addresses, with the link-local one.
+    /// Its addresses, with the link-local one and a guest's learned ones.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
+        let learned =
+            self.model.learned_addresses(self.name).filter(move |_| self.peer().is_none());
         let (addresses, mac) = match self.place {
             Place::Local(endpoint) => (&endpoint.addresses, endpoint.mac),
             Place::Remote(remote, _) => (&remote.addresses, remote.mac),
         };
-        addresses.iter().map(ipnet::IpNet::addr).chain([ipv6::link_local(mac).into()])
+        let unlisted = learned.chain([ipv6::link_local(mac)]).map(IpAddr::V6);
+        addresses.iter().map(ipnet::IpNet::addr).chain(unlisted)
     }
 
     /// Whether it is selected by a rule of an endpoint whose [project](Self::project) is

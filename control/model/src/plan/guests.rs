@@ -24,6 +24,7 @@ impl Planner<'_> {
 
     /// Plans the guests, after their endpoints.
     pub(super) fn plan_guests(&mut self, desired: &Desired) {
+        self.next.model.learns_guest_addresses = desired.learns_guest_addresses;
         let mut guests = BTreeMap::new();
         for (name, guest) in &desired.guests {
             guests.extend(self.plan_guest(desired, guest).map(|guest| (name.clone(), guest)));
@@ -40,7 +41,8 @@ impl Planner<'_> {
             || endpoint.addresses.iter().any(|net| net.addr().is_ipv4());
         let has_lan = network.parent.as_ref().is_some_and(Parent::has_device);
         let uses_lan_dhcp = has_lan && network.anti_spoof && !has_ipv4;
-        let lease = desired.guest_states.get(&network.name, mac).lease.filter(|_| uses_lan_dhcp);
+        let state = desired.guest_states.get(&network.name, mac);
+        let lease = state.lease.filter(|_| uses_lan_dhcp);
         if is_standby {
             self.reject_leased_addresses(&config);
         } else if let Some((net, _)) = lease
@@ -52,7 +54,23 @@ impl Planner<'_> {
             self.next.model.insert_endpoint(Arc::new(endpoint), port);
             self.next.ipam.mark_remote_address(&network.name, net.addr().into(), true);
         }
-        Some(Guest { spec: config.as_ref().into(), config, mac, is_standby, uses_lan_dhcp })
+        let mut learned_addresses = state.learned_addresses;
+        learned_addresses
+            .retain(|ip| !is_standby && self.keep_learned(&network.name, (*ip).into()));
+        let spec = config.as_ref().into();
+        Some(Guest { spec, config, mac, is_standby, uses_lan_dhcp, learned_addresses })
+    }
+
+    /// Whether a guest keeps a learned address, which is then excluded from allocation.
+    fn keep_learned(&mut self, network: &str, address: IpAddr) -> bool {
+        let model = &self.next.model;
+        let is_kept =
+            model.networks.get(network).is_some_and(|it| model.learns_guest_addresses(it))
+                && self.local_owner(network, address).is_none();
+        if is_kept {
+            self.next.ipam.mark_remote_address(network, address, true);
+        }
+        is_kept
     }
 
     /// Rejects a guest that could not arrive, because a local object has one of its addresses.

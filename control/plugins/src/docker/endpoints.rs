@@ -41,6 +41,7 @@ impl Driver {
         if rules.is_empty() {
             rules = self.waiting_keys(&request.network, &entry.name).await?;
         }
+        rules.extend(driver_options.map(options::dhcp_server_key).transpose()?.flatten());
         let device = device_name(&request.endpoint);
         let spec = EndpointSpec {
             name: &name,

@@ -65,6 +65,7 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
 const PORT_OPTION: &str = "port";
 pub(super) const MTU_KEY: &str = "com.docker.network.driver.mtu";
 pub(super) const ALIASES_OPTION: &str = "aliases";
+const DHCP_SERVER_OPTION: &str = "dhcp_server";
 const DOCKER_PREFIX: &str = "com.docker.";
 
 #[derive(Clone, Copy)]
@@ -363,7 +364,9 @@ pub(super) fn value_text(value: &Value) -> Cow<'_, str> {
 /// The DNS aliases in a container's `aliases` driver option. Options of other programs are ignored,
 /// as by Docker's drivers. One that resembles a key of `[[port]]` is an error.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
-    let is_known = |key: &str| key == ALIASES_OPTION || crate::acl::OPTIONS.contains(&key);
+    let is_known = |key: &str| {
+        [ALIASES_OPTION, DHCP_SERVER_OPTION].contains(&key) || crate::acl::OPTIONS.contains(&key)
+    };
     for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && !is_known(key)) {
         if config::PORT.has(key)
             || crate::acl::is_misspelt(key)
@@ -376,6 +379,14 @@ pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, Opt
     }
     let names = others.get(ALIASES_OPTION).and_then(Value::as_str);
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
+}
+
+/// The endpoint's key for a container's driver option `dhcp_server`, if it has that.
+pub(super) fn dhcp_server_key(
+    others: &BTreeMap<String, Value>,
+) -> Result<Option<(String, Value)>, OptionError> {
+    let Some((key, value)) = others.get_key_value(DHCP_SERVER_OPTION) else { return Ok(None) };
+    Ok(Some((key.clone(), flag(key, &value_text(value))?.into())))
 }
 
 /// The request's IPv4 and IPv6 subnets, without the placeholder 0.0.0.0/0 that Docker sends for a

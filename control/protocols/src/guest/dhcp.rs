@@ -20,6 +20,7 @@ const SUBNET_MASK: u8 = 1;
 const ROUTER: u8 = 3;
 const DNS_SERVERS: u8 = 6;
 const HOST_NAME: u8 = 12;
+const DOMAIN_NAME: u8 = 15;
 const INTERFACE_MTU: u8 = 26;
 const REQUESTED_ADDRESS: u8 = 50;
 const LEASE_TIME: u8 = 51;
@@ -165,12 +166,13 @@ impl Message {
     }
 }
 
-fn configuration(settings: &Settings, net: Ipv4Net) -> [(u8, Vec<u8>); 5] {
+fn configuration(settings: &Settings, net: Ipv4Net) -> [(u8, Vec<u8>); 6] {
     [
         (SUBNET_MASK, net.netmask().octets().to_vec()),
         (ROUTER, settings.router.map(octets).unwrap_or_default()),
         (DNS_SERVERS, settings.resolver_octets()),
         (HOST_NAME, settings.name.replace('_', "-").into_bytes()),
+        (DOMAIN_NAME, settings.domain.clone().unwrap_or_default().into_bytes()),
         (INTERFACE_MTU, settings.mtu.to_be_bytes().to_vec()),
     ]
 }

@@ -29,6 +29,7 @@ const PREFERENCE: u16 = 7;
 const STATUS_CODE: u16 = 13;
 const RAPID_COMMIT: u16 = 14;
 const DNS_SERVERS: u16 = 23;
+const SEARCH_LIST: u16 = 24;
 
 /// Status codes (21.13).
 const SUCCESS: u16 = 0;
@@ -96,6 +97,7 @@ impl Request {
         if !settings.resolvers.is_empty() {
             payload.extend(option(DNS_SERVERS, &settings.resolver_octets()));
         }
+        payload.extend(settings.encoded_domain().iter().flat_map(|name| option(SEARCH_LIST, name)));
         let source = (link_local(settings.server_mac), DHCP6_SERVER_PORT).into();
         let datagram = Datagram { source, destination: self.client, payload: &payload };
         Some(datagram.frame(settings.server_mac, settings.mac))

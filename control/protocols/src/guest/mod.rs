@@ -1,19 +1,24 @@
 //! The protocols by which a virtual machine gets its addresses and migrates. The host stack's
-//! thread parses the frames, and the control thread builds the replies. Nothing here keeps state: a
-//! guest always gets the addresses of its endpoint.
+//! thread parses the frames, and the control thread builds the replies. Only [`validation`] keeps
+//! state: a guest always gets the addresses of its endpoint.
 
 pub mod dhcp;
 pub mod dhcp6;
+pub mod discovery;
 mod frames;
 pub mod notice;
 pub mod router;
 mod settings;
 #[cfg(test)]
 mod tests;
+pub mod validation;
+
+use std::net::Ipv6Addr;
 
 use dataplane::ids::{MacAddr, PortId};
 use pipelines::bridge::guest::{DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DHCP6_SERVER_PORT, RARP};
 
+use discovery::Discovery;
 use frames::Datagram;
 pub use frames::rarp;
 use notice::Notice;
@@ -23,13 +28,15 @@ pub use settings::Settings;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Event {
-    /// The guest's port. For a notice, the host stack's port in the network, or else the ingress
+    /// The guest's port. For a notice or a flood's copy, the host stack's port in the network, or else the ingress
     /// port.
     pub subject: PortId,
     /// The ingress port.
     pub from: PortId,
     /// The frame's source address.
     pub source: MacAddr,
+    /// Its IPv6 source address, if it has one.
+    pub ipv6_source: Option<Ipv6Addr>,
     /// The frame's content.
     pub message: Message,
 }
@@ -44,6 +51,8 @@ pub enum Message {
     Dhcp6(dhcp6::Request),
     /// A router solicitation.
     RouterSolicitation,
+    /// A message from which guests' addresses are learned.
+    Discovery(Discovery),
     /// A hypervisor's announcement of a guest that has migrated.
     Rarp,
     /// A notice of a heddle host.
@@ -60,6 +69,7 @@ impl Event {
             subject,
             from,
             source,
+            ipv6_source: discovery::ipv6_source(frame),
             message: Message::parse(frame).unwrap_or(Message::Other),
         })
     }
@@ -75,6 +85,9 @@ impl Message {
         }
         if router::is_solicitation(frame) {
             return Some(Self::RouterSolicitation);
+        }
+        if let Some(message) = Discovery::parse(frame) {
+            return Some(Self::Discovery(message));
         }
         let datagram = Datagram::parse(frame)?;
         match datagram.destination.port() {

@@ -20,12 +20,15 @@ const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
 /// The flags for addresses and for other settings from DHCPv6.
 const MANAGED_AND_OTHER: u8 = 0xc0;
-const ON_LINK: u8 = 0x80;
+/// The flags of a prefix.
+pub(super) const ON_LINK: u8 = 0x80;
+pub(super) const AUTONOMOUS: u8 = 0x40;
 
-/// Options (4.6; RFC 8106, 5.1).
-const PREFIX_INFORMATION: u8 = 3;
+/// Options (4.6; RFC 8106, 5).
+pub(super) const PREFIX_INFORMATION: u8 = 3;
 const MTU: u8 = 5;
 const DNS_SERVERS: u8 = 25;
+const SEARCH_LIST: u8 = 31;
 
 pub(super) fn is_solicitation(frame: &[u8]) -> bool {
     IpPacket::parse(frame).is_some_and(|ip| {
@@ -61,6 +64,10 @@ pub fn advertisement(settings: &Settings) -> Vec<u8> {
     }
     if !settings.resolvers.is_empty() {
         message.extend(option(DNS_SERVERS, &[&[0; 2], &lifetime, &settings.resolver_octets()]));
+    }
+    if let Some(mut domain) = settings.encoded_domain() {
+        domain.resize(domain.len().next_multiple_of(8), 0);
+        message.extend(option(SEARCH_LIST, &[&[0; 2], &lifetime, &domain]));
     }
     icmpv6_frame(settings.server_mac, link_local(settings.server_mac), ALL_NODES, &mut message)
 }

@@ -10,6 +10,8 @@ use model::{Endpoint, Network};
 /// for a day while heddle is down.
 pub(super) const LEASE_SECS: u32 = 25 * 3600;
 pub(super) const RENEW_SECS: u32 = 3600;
+/// The length of a label, which also leaves room for the domain in every reply.
+const MAX_DOMAIN_LEN: usize = 63;
 
 /// A guest's configuration for one IP version.
 #[derive(Debug, Clone)]
@@ -24,6 +26,9 @@ pub struct Settings {
     /// The next hop of the default route.
     pub(super) router: Option<IpAddr>,
     pub(super) resolvers: Vec<IpAddr>,
+    /// The network's name, if the gateway is the resolver. systemd-resolved sends a name of one
+    /// label to DNS only with such a search domain.
+    pub(super) domain: Option<String>,
     pub(super) mtu: u16,
 }
 
@@ -54,6 +59,7 @@ impl Settings {
             gateway,
             router,
             resolvers,
+            domain: gateway.map(|_| network.spec.name.clone()).filter(|name| is_domain(name)),
             mtu: network.spec.mtu.bytes(),
         })
     }
@@ -62,6 +68,20 @@ impl Settings {
     pub(super) fn resolver_octets(&self) -> Vec<u8> {
         self.resolvers.iter().copied().flat_map(octets).collect()
     }
+
+    /// The search domain in DNS's wire format (RFC 1035, 3.1).
+    pub(super) fn encoded_domain(&self) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for label in self.domain.as_ref()?.split('.').chain([""]) {
+            bytes.push(u8::try_from(label.len()).ok()?);
+            bytes.extend(label.bytes());
+        }
+        Some(bytes)
+    }
+}
+
+fn is_domain(name: &str) -> bool {
+    name.len() <= MAX_DOMAIN_LEN && name.split('.').all(|label| !label.is_empty())
 }
 
 pub(super) fn octets(address: IpAddr) -> Vec<u8> {

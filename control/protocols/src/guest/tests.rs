@@ -18,6 +18,7 @@ fn settings(address: &str) -> Settings {
         gateway: None,
         router: None,
         resolvers: vec![address.parse::<ipnet::IpNet>().unwrap().network(); 8],
+        domain: Some("n".repeat(63)),
         mtu: 1450,
     }
 }

@@ -9,10 +9,11 @@ use dataplane::drops::{BAD_OFFLOAD, NO_HOST_STACK, Reason};
 use dataplane::engine::{Punted, WorkerMessage};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
-use dataplane::wire::checksum;
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::membership::{self, ReceivedMessage};
+use dataplane::wire::{checksum, protocol};
 use pipelines::bridge::lan::NOTICE_GROUP;
+use pipelines::bridge::multicast;
 use pipelines::drops;
 use rtrb::{Consumer, Producer, RingBuffer};
 use tokio::sync::Notify;
@@ -93,6 +94,11 @@ pub(super) fn is_control_message(packet: &Packet) -> bool {
         || Greeting::of(packet.data()).is_some()
 }
 
+/// Whether a packet is ICMPv6 other than MLD, which is punted only as a flood's copy.
+fn is_discovery(packet: &Packet) -> bool {
+    packet.layers.protocol == protocol::ICMPV6 && !multicast::is_message(packet)
+}
+
 pub(super) fn complete_checksum(packet: &mut Packet) -> Result<(), Reason> {
     let mut offload = packet.offload;
     checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)
@@ -101,7 +107,7 @@ pub(super) fn complete_checksum(packet: &mut Packet) -> Result<(), Reason> {
 impl ControlEventSenders {
     /// Parses a message and queues it. Fails if it is malformed or the ring is full.
     pub(super) fn receive(&mut self, punted: &mut Punted) -> Result<(), Reason> {
-        if punted.packet.data().starts_with(&NOTICE_GROUP.0) {
+        if punted.packet.data().starts_with(&NOTICE_GROUP.0) || is_discovery(&punted.packet) {
             return self.receive_for_port(punted);
         }
         let Punted { from, packet } = punted;

@@ -16,6 +16,7 @@ pub(super) fn of_network(model: &Model, network: &Network) -> Bars {
     Bars::NONE
         .with(Features::TUNNEL_LEARNING, has_lan || model.network_config(name).learning)
         .with(Features::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
+        .with(Features::LEARNS_ADDRESSES, model.learns_guest_addresses(network))
 }
 
 /// Completes the row of a LAN port, which learns and limits messages as a parent does.
@@ -32,8 +33,10 @@ pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoin
     row.messages = Some(snooping::message_limiter(LAN_MESSAGE_SHARES));
 }
 
-/// Completes the row of a guest's endpoint.
-pub(super) fn mark_guest(row: &mut Port, model: &Model, endpoint: &Endpoint) {
+/// Completes the row of a guest's endpoint, or of one that serves guests.
+pub(super) fn mark_guest(row: &mut Port, model: &Model, network: &Network, endpoint: &Endpoint) {
+    let is_trusted = model.port_config(&endpoint.spec.name).is_some_and(|port| port.dhcp_server);
+    row.bars = row.bars.with(Features::TRUSTED_DHCP, is_trusted);
     let Some(guest) = model.guest(&endpoint.spec.name) else { return };
     let has_address = |is_v4| endpoint.addresses.iter().any(|net| net.addr().is_ipv4() == is_v4);
     row.bars = row
@@ -42,6 +45,7 @@ pub(super) fn mark_guest(row: &mut Port, model: &Model, endpoint: &Endpoint) {
         .with(Features::DHCP_SERVER, has_address(true) && !guest.uses_lan_dhcp)
         .with(Features::DHCP_SNOOPING, guest.uses_lan_dhcp)
         .with(Features::IPV6_SERVER, has_address(false))
+        .with(Features::LEARNS_ADDRESSES, model.learns_guest_addresses(network))
         .with(Features::MOVABLE, guest.config.is_movable())
         .with(Features::STANDBY, guest.is_standby);
 }

@@ -16,12 +16,13 @@ use netdev::xdp::{self, MAX_MACS};
 use super::device::DeviceConfig;
 use super::engine_device::EngineDevice;
 use super::frame_match::{MacSet, Tunnels};
-use super::guest_device::{GuestDevice, HOST_NETNS, Opener};
+use super::guest_device::{Accounts, GuestDevice, HOST_NETNS, Opener};
 use super::host_device::{HostDevice, RequiredMtu};
 use super::port_spec::PortSpec;
 use super::reserved::PublishedPort;
 use super::tap::TapDevice;
 use super::veth::VethDevice;
+use super::vhost_user::VhostUserDevice;
 
 /// The location of an endpoint's device, if heddle creates it inside a container.
 pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
@@ -41,7 +42,7 @@ pub fn device_location(
     endpoint: &Endpoint,
 ) -> Option<DeviceLocation> {
     let Some(guest) = model.guest(&endpoint.spec.name) else { return site(instance, endpoint) };
-    let name = guest.config.tap().to_owned();
+    let name = guest.config.device.name()?.to_owned();
     let alias = device_alias(instance, endpoint);
     Some(DeviceLocation { netns: HOST_NETNS.into(), name, alias })
 }
@@ -62,6 +63,14 @@ pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Opt
         }
         return Some(spec);
     };
+    if let Some(vhost_user) = &guest.vhost_user {
+        return Some(PortSpec::VhostUser(VhostUserDevice {
+            role: vhost_user.role,
+            path: vhost_user.socket.clone(),
+            accounts: Accounts { user: guest.user.clone(), group: guest.group.clone() },
+            queues: guest.queues,
+        }));
+    }
     let (mac, addresses, gateways, source_routes) = Default::default();
     let config = device_config(instance, guest.tap(), endpoint, network);
     Some(PortSpec::Guest(GuestDevice {
@@ -121,7 +130,7 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
 pub(crate) fn can_offload(model: &Model, endpoint: &Endpoint) -> bool {
     use config::Device::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
-        || model.guest(&endpoint.spec.name).is_some()
+        || model.guest(&endpoint.spec.name).is_some_and(|guest| guest.config.vhost_user.is_none())
 }
 
 /// `xdp_ports` are the published ports that XDP redirects for direct server return.

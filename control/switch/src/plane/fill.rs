@@ -8,12 +8,15 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The maximum number of frames for one queue: 4 MiB.
 const MAX_FILL_DEPTH: usize = 1024;
+/// The same with `dedicated_cores`, for longer bursts. It leaves less for the queues of later ports.
+const MAX_DEDICATED_FILL_DEPTH: usize = 2048;
 const MIN_FILL_DEPTH: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct Budget {
     frames: usize,
     worker_count: usize,
+    max_depth: usize,
     reserved: Arc<GrantTotals>,
 }
 
@@ -34,7 +37,13 @@ pub struct Grant {
 
 impl Budget {
     pub(super) fn new(frames: usize, workers: usize) -> Self {
-        Self { frames, worker_count: workers.max(1), reserved: Arc::default() }
+        let worker_count = workers.max(1);
+        Self { frames, worker_count, max_depth: MAX_FILL_DEPTH, reserved: Arc::default() }
+    }
+
+    /// Applies `dedicated_cores` to later reservations.
+    pub(super) fn set_dedicated(&mut self, is_dedicated: bool) {
+        self.max_depth = if is_dedicated { MAX_DEDICATED_FILL_DEPTH } else { MAX_FILL_DEPTH };
     }
 
     /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
@@ -51,7 +60,7 @@ impl Budget {
         let depth = (free_frames
             / self.worker_count
             / (2 * existing_queues + queue_count.div_ceil(self.worker_count) + 2))
-            .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
+            .clamp(MIN_FILL_DEPTH, self.max_depth);
         if depth * queue_count > remaining_frames {
             return None;
         }
@@ -102,6 +111,13 @@ mod tests {
         assert!(depths.is_sorted_by(|depth, next| depth >= next));
         assert!(depths.len() > 512, "{}", depths.len());
         assert_eq!(depths.last(), Some(&8));
+    }
+
+    #[test]
+    fn dedicated_cores_double_the_depth_of_the_first_queues() {
+        let mut budget = Budget::new(40_000, 2);
+        budget.set_dedicated(true);
+        assert_eq!(reserve(&budget, 2).map(|grant| grant.depth()), Some(2048));
     }
 
     #[test]

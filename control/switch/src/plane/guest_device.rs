@@ -40,6 +40,13 @@ pub(super) struct Opener {
     pub is_multi_queue: bool,
 }
 
+/// The user and the group of a hypervisor, each by name or ID.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Accounts {
+    pub user: Option<String>,
+    pub group: Option<String>,
+}
+
 impl DeviceKind for GuestDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::current()?;
@@ -136,16 +143,23 @@ impl GuestDevice {
     }
 }
 
-impl Opener {
-    fn access(&self) -> Result<TapAccess, PortError> {
+impl Accounts {
+    /// The IDs of the user and the group.
+    pub(super) fn ids(&self) -> Result<(Option<u32>, Option<u32>), PortError> {
         let resolve = |kind, name: &Option<String>, lookup: fn(&str) -> Option<u32>| {
             let Some(name) = name else { return Ok(None) };
             lookup(name).map(Some).ok_or_else(|| PortError::NoAccount { kind, name: name.clone() })
         };
+        Ok((resolve("user", &self.user, user_id)?, resolve("group", &self.group, group_id)?))
+    }
+}
+
+impl Opener {
+    fn access(&self) -> Result<TapAccess, PortError> {
+        let Self { user, group, is_multi_queue } = self.clone();
         let mut access = TapAccess::default();
-        access.user = resolve("user", &self.user, user_id)?;
-        access.group = resolve("group", &self.group, group_id)?;
-        access.is_multi_queue = self.is_multi_queue;
+        (access.user, access.group) = Accounts { user, group }.ids()?;
+        access.is_multi_queue = is_multi_queue;
         // Anybody could open a TAP that has neither (`tun_not_capable` in Linux's
         // `drivers/net/tun.c`).
         if access.group.is_none() {

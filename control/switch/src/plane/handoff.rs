@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use base::descriptor_store::StoreHandoff;
@@ -21,6 +21,7 @@ use super::io_backend::IoBackend;
 use super::packets::{self, PacketMemory};
 use super::port::{Device, Port};
 use super::reserved::Reservation;
+use super::vhost_user::VhostUserHandoff;
 use super::{Plane, Ports};
 
 pub(super) const MISSING_FD_ERROR: &str = "its memory descriptor was not received";
@@ -78,6 +79,10 @@ pub(super) struct PortHandoff {
     /// For each device, why it does not use a faster XDP mode.
     #[serde(default)]
     pub(super) refusals: Vec<Option<String>>,
+    /// The sockets and the session of a vhost-user port, which has no `queues`. First in version
+    /// 0.5.0.
+    #[serde(default)]
+    pub(super) vhost_user: Option<VhostUserHandoff<FdIndex>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -152,9 +157,15 @@ impl Plane {
                 queues.entry(port).or_default().push(Queue { files: fd_indices, parameters });
             }
         }
-        let open_ports = ports.iter().filter_map(|(id, port)| {
-            Some((id.0, PortHandoff::from_port(port, queues.remove(id).unwrap_or_default())?))
-        });
+        let mut open_ports = BTreeMap::new();
+        for (id, port) in ports.iter() {
+            let queues = queues.remove(id).unwrap_or_default();
+            let vhost_user = port.vhost_user.borrow().as_ref().map(|port| {
+                port.handoff().map_files(&mut |file| add_copy(files, Some(file.as_fd())))
+            });
+            let handoff = PortHandoff::from_port(port, queues, vhost_user.transpose()?);
+            open_ports.extend(handoff.map(|handoff| (id.0, handoff)));
+        }
         let sockets = ports.reservations.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
         Ok(PlaneHandoff {
             origin: self.conntrack.tables.time_origin,
@@ -162,7 +173,7 @@ impl Plane {
             mac_table,
             connections,
             flows,
-            ports: open_ports.collect(),
+            ports: open_ports,
             packets: Some(self.resources.memory_handoff(files)?),
             reserved_sockets: sockets.into_iter().map(|(key, fd)| (key, files.add(fd))).collect(),
             store: self.resources.store.export(files)?,
@@ -172,10 +183,15 @@ impl Plane {
 }
 
 impl PortHandoff {
-    /// Describes an open port for the new process; `None` if the port is closed or has no kernel
-    /// device.
-    fn from_port(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
+    /// Describes an open port for the new process; `None` if the port is closed or has nothing to
+    /// hand over.
+    fn from_port(
+        port: &Port,
+        queues: Vec<Queue<FdIndex>>,
+        vhost_user: Option<VhostUserHandoff<FdIndex>>,
+    ) -> Option<Self> {
         let (link, has_esp, backend) = match &port.device {
+            _ if vhost_user.is_some() => (None, false, "vhost-user".to_owned()),
             Device::Tap { .. } => (None, false, "tap".to_owned()),
             Device::Driven { link, drive, .. } => {
                 (Some(link.index), drive.has_esp(), drive.to_string())
@@ -188,7 +204,18 @@ impl PortHandoff {
             if port.uses_af_xdp() { (Vec::new(), queues) } else { (queues, Vec::new()) };
         let refusals = port.backend().map(IoBackend::fallback_reasons).unwrap_or_default();
         let name = port.name().to_owned();
-        Some(Self { name, queue_key, spec, backend, link, has_esp, queues, xdp_queues, refusals })
+        Some(Self {
+            name,
+            queue_key,
+            spec,
+            backend,
+            link,
+            has_esp,
+            queues,
+            xdp_queues,
+            refusals,
+            vhost_user,
+        })
     }
 }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `start`, `workers`, `attach_batch`, `packets`, `mac_table` | memory and threads |
 //! | `ports`, `port`, `port_error`, `port_spec`, `derive_spec`, `mirror` | the ports with a device, and the desired state of each |
-//! | `tap`, `veth`, `engine_device`, `guest_device`, `host_device` | one type for each kind of device |
+//! | `tap`, `veth`, `engine_device`, `guest_device`, `vhost_user`, `host_device` | one type for each kind of device |
 //! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
 //! | `member`, `device_settings` | what heddle changes on the host's devices, and how it restores them |
 //! | `saturation` | whether a veth needs more readers |
@@ -69,11 +69,13 @@ mod start;
 mod takeover;
 mod tap;
 mod veth;
+mod vhost_user;
 mod virtual_ports;
 mod workers;
 mod xdp_stats;
 
 use std::cell::Ref;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -111,6 +113,7 @@ pub(crate) use reserved::PublishedPort;
 pub(crate) use saved_counters::SavedCounters;
 pub use start::{Settings, memory};
 pub use tap::remove_strays;
+pub use vhost_user::VhostUserStatus;
 pub use xdp_stats::XskStats;
 
 use connections::{Connections, Datapath};
@@ -141,6 +144,7 @@ pub struct Plane {
     offload: Option<FlowOffload>,
     has_big_tcp: bool,
     saturation_signal: Arc<Notify>,
+    vhost_user_sockets: vhost_user::Sockets,
     /// Whether held packets wait for [`Plane::open_gate`], and not only for the first publication.
     is_gate_closed: bool,
     started_at: Instant,
@@ -149,6 +153,11 @@ pub struct Plane {
 }
 
 impl Plane {
+    /// Applies `host.dedicated_cores` to the AF_XDP ports that open from now on.
+    pub(crate) fn set_dedicated_fill_depth(&mut self, is_dedicated: bool) {
+        self.resources.fill_budget.set_dedicated(is_dedicated);
+    }
+
     /// The workers, by number.
     pub fn workers(&self) -> &[Handle<Switch>] {
         &self.workers.handles
@@ -157,6 +166,11 @@ impl Plane {
     /// A signal that is notified when a worker does not keep up with a veth.
     pub fn saturation_signal(&self) -> Arc<Notify> {
         Arc::clone(&self.saturation_signal)
+    }
+
+    /// A descriptor that is readable while [`Switch::serve_vhost_user`](crate::Switch) has work.
+    pub fn vhost_user_readiness(&self) -> BorrowedFd<'_> {
+        self.vhost_user_sockets.as_fd()
     }
 
     /// The DNS server.

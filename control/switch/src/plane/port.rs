@@ -9,11 +9,13 @@ pub(super) mod readers;
 mod stored;
 mod underlay;
 
+use std::cell::RefCell;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::descriptor_store::Key;
+use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::port::memory::FarEnd;
 use dataplane::port::tap::device as tap_device;
@@ -28,6 +30,7 @@ use super::mirror::MirrorTarget;
 use super::mtu_mismatch::MtuMismatch;
 use super::offload::PortOffload;
 use super::port_spec::PortSpec;
+use super::vhost_user::{VhostUserPort, VhostUserStatus};
 use super::xdp_stats::XskStats;
 use super::{CountersByWorker, Plane};
 
@@ -52,6 +55,10 @@ pub struct Port {
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
+    /// Set while a vhost-user port is open.
+    pub(super) vhost_user: RefCell<Option<VhostUserPort>>,
+    /// Counts what the control thread drops. It is also in `counters`.
+    control_counters: Option<Arc<PortCounters>>,
     /// Set while the port has a device of the host, even if its sockets cannot be opened.
     member: Option<Member>,
     open_count: u32,
@@ -121,7 +128,8 @@ pub enum Device {
         /// Whether a previous process created the device.
         adopted: bool,
     },
-    /// In-memory rings. Their other end is kept here, and nothing reads from it.
+    /// Rings in memory, without a kernel device. Nothing reads from this end. The rings of a
+    /// [vhost-user port](Port::vhost_user_status) are the guest's, so there it is not connected.
     Memory(FarEnd),
     /// The port is closed: its container does not exist, or its device cannot be opened.
     Waiting {
@@ -167,6 +175,8 @@ impl Port {
             xdp_unreachable_peer: None,
             store_key: None,
             offload: PortOffload::default(),
+            vhost_user: RefCell::default(),
+            control_counters: None,
         }
     }
 
@@ -190,9 +200,15 @@ impl Port {
     }
 
     /// Whether the port has sockets on a device with carrier. A guest's TAP has that while a
-    /// hypervisor has it open.
+    /// hypervisor has it open, and a vhost-user port while the guest's rings are started.
     pub fn has_carrier(&self) -> bool {
         matches!(&self.device, Device::Driven { link, .. } if link.carrier)
+            || self.vhost_user.borrow().as_ref().is_some_and(VhostUserPort::is_running)
+    }
+
+    /// The state of an open vhost-user port.
+    pub fn vhost_user_status(&self) -> Option<VhostUserStatus> {
+        self.vhost_user.borrow().as_ref().map(VhostUserPort::status)
     }
 
     /// Why the port is closed, if it is.
@@ -211,6 +227,7 @@ impl Port {
         };
         match (&self.device, &self.spec) {
             (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),
+            (_, PortSpec::VhostUser(device)) => Some(device.path.display().to_string()),
             (Device::Driven { .. }, PortSpec::Engine(device)) => {
                 name().filter(|_| device.is_in_own_netns())
             }
@@ -297,6 +314,14 @@ impl Port {
             }
             (Device::Waiting { .. }, _) => true,
         }
+    }
+
+    /// Counts a punted frame as a copy of one that was dropped.
+    pub(super) fn count_drop(&mut self, reason: dataplane::drops::Reason) {
+        let add_counters = || self.counters.push_mut(Arc::default()).clone();
+        let counters = self.control_counters.get_or_insert_with(add_counters);
+        counters.copies.add(1);
+        counters.drops.of(reason).add(1);
     }
 
     pub(super) fn id(&self) -> PortId {

@@ -50,6 +50,8 @@ pub(super) enum PortError {
         "this host has no local {kind} `{name}`; give that of a directory service by its numeric ID"
     )]
     NoAccount { kind: &'static str, name: String },
+    #[error("cannot use the socket {}: {source}", path.display())]
+    Socket { path: PathBuf, source: std::io::Error },
     #[error("cannot keep the guest's frames from the host's stack: {0}")]
     Isolation(#[from] netdev::isolate::Error),
 }

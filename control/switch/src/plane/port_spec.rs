@@ -21,6 +21,7 @@ use super::port_error::PortError;
 use super::private_netns::{PortResources, PortResourcesError};
 use super::tap::TapDevice;
 use super::veth::VethDevice;
+use super::vhost_user::VhostUserDevice;
 
 /// The capacity of each ring of a memory port, in packets.
 const MEMORY_RING_LEN: usize = 1024;
@@ -32,6 +33,7 @@ pub(super) enum PortSpec {
     Veth(VethDevice),
     Engine(EngineDevice),
     Guest(GuestDevice),
+    VhostUser(VhostUserDevice),
     Host(HostDevice),
     Memory,
 }
@@ -93,6 +95,7 @@ impl PortSpec {
         matches!(self, Self::Veth(_) | Self::Engine(_))
     }
 
+    /// Whether the port is a guest's TAP.
     pub(super) fn is_guest(&self) -> bool {
         matches!(self, Self::Guest(_))
     }
@@ -108,6 +111,7 @@ impl PortSpec {
         match (self, next) {
             (Self::Host(old), Self::Host(new)) => old.needs_reopening(new),
             (Self::Guest(old), Self::Guest(new)) => old.opener != new.opener,
+            (Self::VhostUser(old), Self::VhostUser(new)) => old.queue_key() != new.queue_key(),
             _ => false,
         }
     }
@@ -122,6 +126,7 @@ impl Deref for PortSpec {
             Self::Veth(device) => device,
             Self::Engine(device) => device,
             Self::Guest(device) => device,
+            Self::VhostUser(device) => device,
             Self::Host(device) => device,
             Self::Memory => &MemoryDevice,
         }
@@ -144,6 +149,7 @@ impl fmt::Debug for PortSpec {
                 f.debug_tuple("Handover").field(target_netns).field(config).field(veth_io).finish()
             }
             Self::Guest(device) => device.fmt(f),
+            Self::VhostUser(device) => device.fmt(f),
             Self::Host(device) => device.fmt(f),
             Self::Memory => f.write_str("Memory"),
         }

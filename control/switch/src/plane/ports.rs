@@ -181,6 +181,22 @@ impl Ports {
         }
     }
 
+    /// Serves the vhost-user sockets that are readable. Returns whether there were any.
+    pub(crate) fn serve_vhost_user(&self, plane: &Plane) -> Result<bool, WorkerError> {
+        let ready = plane.vhost_user_sockets.ready_ports();
+        for port in ready.iter().filter_map(|id| self.ports.get(id)) {
+            port.serve_vhost_user(plane)?;
+        }
+        Ok(!ready.is_empty())
+    }
+
+    /// Counts a frame that a worker has punted from a port, and the control thread has refused.
+    pub fn count_drop(&mut self, port: PortId, reason: dataplane::drops::Reason) {
+        if let Some(port) = self.ports.get_mut(&port) {
+            port.count_drop(reason);
+        }
+    }
+
     /// Adds readers to a veth whose worker is saturated.
     pub(crate) fn rebalance_readers(
         &mut self,

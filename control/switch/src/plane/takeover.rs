@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::PortSpec;
 use super::tap;
+use super::vhost_user::VhostUserHandoff;
 
 /// The handoff state as the new process holds it, until the old one exits.
 #[derive(Debug, Default)]
@@ -44,6 +46,7 @@ pub(super) struct InheritedState {
 pub(super) struct InheritedPort {
     pub(super) handoff: PortHandoff,
     pub(super) queues: Vec<Queue<OwnedFd>>,
+    vhost_user: Option<VhostUserHandoff<Arc<OwnedFd>>>,
 }
 
 impl InheritedPort {
@@ -65,6 +68,9 @@ impl InheritedPort {
     }
 
     fn attach(self, spec: &PortSpec, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        if let PortSpec::VhostUser(device) = spec {
+            return device.adopt(self.vhost_user.ok_or(PortError::Held)?, queues);
+        }
         let netns = spec.netns().ok_or(PortError::Held)?;
         let Some(index) = self.handoff.link else {
             let files: Vec<_> = self.queues.into_iter().flat_map(|queue| queue.files).collect();
@@ -113,8 +119,12 @@ impl InheritedState {
             state.unadopted_rings.get_mut().insert(PortId(port), unadopted_rings.collect());
             // A port with a missing descriptor gets no queues.
             let queues = port_handoff.queues.iter().map(take_queue).collect::<Option<_>>();
-            let inherited =
-                InheritedPort { handoff: port_handoff, queues: queues.unwrap_or_default() };
+            let mut take_file =
+                |file: &FdIndex| Ok(Arc::new(files.take(*file).ok_or(io::ErrorKind::NotFound)?));
+            let vhost_user = port_handoff.vhost_user.as_ref();
+            let vhost_user = vhost_user.and_then(|port| port.map_files(&mut take_file).ok());
+            let queues = queues.unwrap_or_default();
+            let inherited = InheritedPort { handoff: port_handoff, queues, vhost_user };
             state.ports.get_mut().insert(PortId(port), inherited);
         }
         state
@@ -130,7 +140,8 @@ impl InheritedState {
     ) -> Result<Device, PortError> {
         let port = queues.port.id();
         let is_usable = |old: &InheritedPort| {
-            !old.queues.is_empty() && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
+            (!old.queues.is_empty() || old.vhost_user.is_some())
+                && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
         };
         let entry = self.ports.borrow_mut().extract_if(port..=port, |_, old| is_usable(old)).next();
         let (_, inherited) = entry.ok_or(PortError::Held)?;

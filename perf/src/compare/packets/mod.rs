@@ -49,7 +49,7 @@ struct Row {
     systems: &'static [(&'static dyn Subject, Traffic, Option<f64>)],
 }
 
-const ROWS: [Row; 6] = {
+const ROWS: [Row; 7] = {
     use Traffic::{Direct, SingleFrames, ToService, Tunnelled};
     const OWN_BRIDGE: Setup = Setup("heddle, bridge", HEDDLE_BRIDGE.1);
     [
@@ -61,6 +61,15 @@ const ROWS: [Row; 6] = {
                 (&HEDDLE_BRIDGE, Direct, None),
                 (&BareForwarder, Direct, Some(0.94)),
                 (&Setup(VPP, switches::vpp_bridge), Direct, None),
+                (&OpenVSwitch(Interface::AfXdp), Direct, None),
+            ],
+        },
+        Row {
+            name: "64 B, dedicated_cores",
+            frame_size: 64,
+            detail: Detail::Latency,
+            systems: &[
+                (&Setup(HEDDLE, switches::heddle_dedicated), Direct, None),
                 (&OpenVSwitch(Interface::AfXdp), Direct, None),
             ],
         },

@@ -76,6 +76,11 @@ fn heddle_bridge(testbed: &Testbed<'_>, kind: Kind, service: &str) -> ConnectRes
     start_heddle(testbed, testbed.create_host()?, &(bridge + service))
 }
 
+pub(super) fn heddle_dedicated(testbed: &Testbed<'_>) -> ConnectResult {
+    let bridge = Network { kinds: [Kind::VethByAfXdp; 2], ..NETWORK }.to_toml(&testbed.containers);
+    start_heddle(testbed, testbed.create_host()?, &format!("dedicated_cores = true\n{bridge}"))
+}
+
 pub(super) fn heddle_packet_sockets(testbed: &Testbed<'_>) -> ConnectResult {
     heddle_bridge(testbed, Kind::VethByPacketSockets, "")
 }

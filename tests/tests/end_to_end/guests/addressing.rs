@@ -57,6 +57,7 @@ fn stock_client_gets_addresses_routes_mtu_and_dns() {
     assert_contains_all(&guests[0].exec("ip -6 route show default"), &["via fe80::", "mtu 1400"]);
     let options = fs::read_to_string(&clients[0].1).unwrap();
     assert_contains_all(&options, &["new_domain_name_servers=10.0.9.1", "servers=fd00:9::1"]);
+    assert_contains_all(&options, &["new_domain_name=vms", "dhcp6_domain_search=vms"]);
     assert_eq!(guests[0].exec("dig +short @10.0.9.1 vm12").trim(), "10.0.9.3");
     hosts.hosts[0].exec("ip address add 2001:db8::1/64 dev eth0 nodad");
     guests[0].wait_for_pings(ip("2001:db8::1"));
@@ -107,4 +108,37 @@ fn lans_lease_becomes_the_allowed_address_and_no_guest_can_grant_one() {
     guest.migrate(&hosts.hosts[1]).unwrap();
     guest.wait_for_pings(address(1));
     assert!(!hosts.lan.can_ping(address(101)));
+}
+
+#[test]
+fn container_serves_the_guests_of_its_host_only_if_it_is_trusted() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::with_network(&testbed, Fabric::Lan, 1, SUBNET);
+    let (client, server) = (hosts.on(0), testbed.add_namespace("server"));
+    let netns = server.netns_name();
+    client.run(&format!(
+        "endpoint create server --network vms --kind veth --netns {netns} --address 10.0.9.53"
+    ));
+    let _server = start_dnsmasq(&server, 100);
+    hosts.create_port(0, 11, "--network vms --allocate=false");
+    let guest = hosts.boot(0, 11);
+    wait_until("the server listens", || server.exec("ss -Hlun").contains(":67 "));
+    assert_contains(&udhcpc_log(&guest), "no lease");
+
+    client.run("endpoint update server --dhcp-server");
+    assert_contains(&udhcpc_log(&guest), "lease of 10.0.9.100 obtained");
+    add_addresses(&guest, "eth0", &[address(100)]);
+    guest.wait_for_pings(address(53));
+}
+
+#[test]
+fn guests_of_one_name_on_two_hosts_of_a_lan_get_different_mac_addresses() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::start(&testbed, Fabric::Lan, 2);
+    let macs = [0, 1].map(|host| {
+        hosts.on(host).run("network create vms --parent eth0");
+        hosts.on(host).run("guest create vm --network vms");
+        hosts.on(host).port("vm").mac
+    });
+    assert_ne!(macs[0], macs[1]);
 }

@@ -6,8 +6,9 @@ use super::*;
 use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
 
 const PAGE: &str = include_str!("../../../../docs/guide/guests.md");
+/// Without KVM, QEMU 7.2 crashes if a guest uses MSI-X with any vhost-user back end.
 const KERNEL_ARGUMENTS: &str =
-    "panic=-1 quiet mitigations=off tsc=reliable no_timer_check cryptomgr.notests";
+    "panic=-1 quiet mitigations=off tsc=reliable no_timer_check cryptomgr.notests pci=nomsi";
 const GUEST_SHELL: &str = "socat -t 60 - TCP:10.0.9.2:23,connect-timeout=2";
 
 /// Prepares libvirt and ssh. The machines have neither systemd nor cgroups of their own.
@@ -29,9 +30,18 @@ fn section(heading: &str) -> &'static str {
     PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect(heading)
 }
 
-fn qemu_commands() -> String {
+fn qemu_commands(heading: &str) -> String {
     let boot = format!("-kernel /tmp/vmlinuz -initrd /tmp/initrd -append '{KERNEL_ARGUMENTS}'");
-    section("QEMU").replace("-drive file=vm1.img", &boot).replace("-accel kvm", "-accel tcg")
+    section(heading).replace("-drive file=vm1.img", &boot).replace("-accel kvm", "-accel tcg")
+}
+
+/// libvirt's XML of the guest, with further elements.
+fn domain(elements: &str) -> String {
+    format!(
+        "<domain type='qemu'><name>vm1</name><memory unit='MiB'>256</memory><features><acpi/></features>\
+         <os><type>hvm</type><kernel>/tmp/vmlinuz</kernel><initrd>/tmp/initrd</initrd>\
+         <cmdline>{KERNEL_ARGUMENTS}</cmdline></os>{elements}</domain>"
+    )
 }
 
 fn start<const N: usize>() -> Testbed<Lan<N>> {
@@ -67,8 +77,45 @@ fn check_guest<const N: usize>(testbed: &Testbed<Lan<N>>, host: usize) {
 #[test]
 fn qemu_guest_of_the_manual_gets_its_address_and_egress() {
     let testbed = start::<1>();
-    assert_eq!(run_blocks(&testbed.hosts, &qemu_commands()), [5]);
+    assert_eq!(run_blocks(&testbed.hosts, &qemu_commands("QEMU")), [5]);
     check_guest(&testbed, 0);
+}
+
+#[test]
+fn vhost_user_guest_of_the_manual_gets_its_address_and_egress_and_does_not_migrate() {
+    let testbed = start::<1>();
+    let host = &testbed.hosts[0];
+    let commands = qemu_commands("vhost-user")
+        .replace("-daemonize", "-daemonize -monitor unix:/tmp/monitor,server=on,wait=off");
+    assert_eq!(run_blocks(&testbed.hosts, &commands), [5]);
+    check_guest(&testbed, 0);
+    let migrate = "echo 'migrate exec:cat>/dev/null' | socat -t 1 - UNIX-CONNECT:/tmp/monitor";
+    host.retry(&format!("{migrate} | grep 'Migration disabled'"));
+    for event in ["heddle upgrade", "systemctl restart heddle"] {
+        host.run(event);
+        check_guest(&testbed, 0);
+    }
+}
+
+#[test]
+#[ignore = "slow; run by `tests/run guests`"]
+fn libvirt_guest_uses_several_queues_with_heddle_as_the_vhost_user_client() {
+    let testbed = start::<1>();
+    let host = &testbed.hosts[0];
+    host.run(LIBVIRT_HOST);
+    host.spawn("libvirtd", "libvirtd");
+    host.retry("virsh list");
+    host.run("heddle setup && heddle network create vms --subnet 10.0.9.0/24");
+    let output = host.run(
+        "heddle guest create vm1 --network vms --vhost-user=client --queues 2 --user libvirt-qemu \
+         --socket /tmp/vm1.sock",
+    );
+    let memory = output.lines().find(|line| line.starts_with("<memoryBacking>")).unwrap();
+    let interface = host.run("heddle guest show vm1 --format libvirt");
+    let devices = format!("<vcpu>2</vcpu>{memory}<devices>{interface}</devices>");
+    host.run(&format!("virsh create <(echo \"{}\")", domain(&devices)));
+    check_guest(&testbed, 0);
+    assert_contains(&host.run("heddle show ports --all"), "vhost-user, 2 queues");
 }
 
 #[test]
@@ -77,7 +124,7 @@ fn unprivileged_qemu_uses_several_queues() {
     let testbed = start::<1>();
     // The mode that udev gives this device.
     testbed.hosts[0].run("mount -t tmpfs net /dev/net && mknod -m 666 /dev/net/tun c 10 200");
-    let commands = qemu_commands()
+    let commands = qemu_commands("QEMU")
         .replace("-daemonize", "-daemonize -smp 2")
         .replace("--network vms", "--network vms --user nobody --queues 2")
         .replace("# qemu", "# setpriv --reuid nobody --regid nogroup --clear-groups qemu");
@@ -96,12 +143,7 @@ fn libvirt_guest_of_the_manual_keeps_a_connection_during_a_live_migration() {
         host.retry("virsh list");
     }
     let first = &testbed.hosts[0];
-    let domain = format!(
-        "<domain type='qemu'><name>vm1</name><memory unit='MiB'>256</memory><features><acpi/></features>\
-         <os><type>hvm</type><kernel>/tmp/vmlinuz</kernel><initrd>/tmp/initrd</initrd>\
-         <cmdline>{KERNEL_ARGUMENTS}</cmdline></os></domain>"
-    );
-    first.run(&format!("virsh define <(echo \"{domain}\")"));
+    first.run(&format!("virsh define <(echo \"{}\")", domain("")));
     assert_eq!(run_blocks(&testbed.hosts, section("libvirt")), [6]);
     check_guest(&testbed, 0);
 

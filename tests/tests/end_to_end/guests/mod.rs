@@ -1,12 +1,14 @@
 //! Virtual machines. All tests but those of `hypervisors` use stand-ins.
 
 mod addressing;
+mod autoconfiguration;
 mod generated;
 mod hypervisors;
 mod lans;
 mod learning;
 mod migration;
 mod ports;
+mod vhost_user;
 
 use perf::lab::guests::{Fabric, Site, StandIn, Tap};
 use tests::prelude::*;

@@ -114,8 +114,9 @@ fn fixed_addresses(
 fn object_addresses(model: &Model, network: &Network, name: &str) -> Ranges {
     if let Some(owner) = model.address_owner(network.id, &BackendTarget::Endpoint(name.to_owned()))
     {
-        let link_local = ipv6::link_local(owner.mac).into();
-        return Ranges::of_addresses(owner.addresses.iter().map(IpNet::addr).chain([link_local]));
+        let learned = owner.endpoint.iter().flat_map(|it| model.learned_addresses(&it.spec.name));
+        let unlisted = learned.chain([ipv6::link_local(owner.mac)]).map(Into::into);
+        return Ranges::of_addresses(owner.addresses.iter().map(IpNet::addr).chain(unlisted));
     }
     if let Some(service) = model.services.get(name).filter(|service| service.segment == network.id)
     {

@@ -153,7 +153,19 @@ impl Port {
             plane.mac_table.flush_while_down(self.id(), || !self.has_carrier_now(plane));
         }
         self.leave_lost_netns();
+        self.serve_vhost_user(plane)?;
         self.refresh(plane)
+    }
+
+    /// Serves the sockets of a vhost-user port, and logs a fault that a worker has found.
+    pub(in crate::plane) fn serve_vhost_user(&self, plane: &Plane) -> Result<(), WorkerError> {
+        match (&mut *self.vhost_user.borrow_mut(), &self.spec) {
+            // Until a hot restart is complete, the old process may resume the session.
+            (Some(port), PortSpec::VhostUser(device)) if !plane.is_taking_over() => {
+                port.serve(device, PortQueues::new(plane, self))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether the port is closed, and the next attempt to open it is due.
@@ -228,6 +240,9 @@ impl Port {
     ) -> Result<(), WorkerError> {
         self.unstore_queues(plane);
         plane.workers.detach(self.id())?;
+        if let Some(port) = self.vhost_user.take().filter(|_| !plane.is_taking_over()) {
+            port.remove();
+        }
         match std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None)) {
             Device::Driven { drive, .. } => self.stop_backend(plane, drive),
             Device::Waiting { left, .. } => {

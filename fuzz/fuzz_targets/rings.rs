@@ -1,0 +1,6 @@
+//! Fuzzes the virtio rings of a vhost-user port.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|script: &[u8]| {
+    tests::virtio::run_rings(script);
+});
