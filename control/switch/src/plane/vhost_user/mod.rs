@@ -76,7 +76,10 @@ pub(super) struct Sockets(OwnedFd);
 
 impl Sockets {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self(epoll::create(epoll::CreateFlags::CLOEXEC)?))
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        // The control thread's event loop polls it, and takes only non-blocking descriptors.
+        rustix::io::ioctl_fionbio(&epoll, true)?;
+        Ok(Self(epoll))
     }
 
     /// Some of the ports that have a request, or a connection to accept.
