@@ -14,7 +14,10 @@ use ipnet::Ipv6Net;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_COUNT: u8 = 2;
 /// A router may delay its answer by 3.5 s (RFC 4861, 6.2.6).
-const SOLICITATION_TIME: Duration = Duration::from_secs(4);
+const SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
+/// How long a claim waits for its prefix: for three solicitations, as a host sends (RFC 4861, 10).
+/// The guest repeats no probe, and the advertisement that it got may have been unicast.
+const PREFIX_TIMEOUT: Duration = SOLICITATION_INTERVAL.saturating_mul(3);
 /// For this long, an address that another node has defended is refused without a probe.
 const REFUSAL_TIME: Duration = Duration::from_secs(10);
 const MAX_PREFIXES: usize = 16;
@@ -26,7 +29,8 @@ pub struct Validator {
     /// Each with the end of its lifetime.
     prefixes: Vec<(Ipv6Net, Instant)>,
     tests: Vec<Test>,
-    last_solicitation: Option<Instant>,
+    /// The earliest time of the next solicitation.
+    next_solicitation: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -91,7 +95,7 @@ impl Validator {
         let (state, due) = if is_on_link {
             (State::Tentative(0), now)
         } else {
-            (State::AwaitingPrefix, now + SOLICITATION_TIME)
+            (State::AwaitingPrefix, now + PREFIX_TIMEOUT)
         };
         !address.is_multicast() && self.add(Test { guest, address, state, due }) && is_on_link
     }
@@ -120,20 +124,22 @@ impl Validator {
 
     /// When [`Self::poll`] has to be called next.
     pub fn next_timer(&self) -> Option<Instant> {
-        self.tests.iter().map(|test| test.due).min()
+        let is_waiting = self.tests.iter().any(|test| test.state == State::AwaitingPrefix);
+        let solicitation = self.next_solicitation.filter(|_| is_waiting);
+        self.tests.iter().map(|test| test.due).chain(solicitation).min()
     }
 
     /// The actions that are due. Call it after each event too.
     pub fn poll(&mut self, now: Instant) -> Vec<(MacAddr, Action)> {
         let mut actions = Vec::new();
-        let may_solicit = self.last_solicitation.is_none_or(|last| now >= last + SOLICITATION_TIME);
+        let may_solicit = self.next_solicitation.is_none_or(|due| now >= due);
         // A guest's first address is the link-local one, and it is about to need a prefix.
         let needs_prefix = |test: &&Test| {
             test.state == State::AwaitingPrefix && test.due > now
                 || test.state == State::Tentative(0) && self.prefixes.is_empty()
         };
         if let Some(test) = self.tests.iter().find(needs_prefix).filter(|_| may_solicit) {
-            self.last_solicitation = Some(now);
+            self.next_solicitation = Some(now + SOLICITATION_INTERVAL);
             actions.push((test.guest, Action::SolicitRouters));
         }
         self.tests.retain_mut(|test| {
@@ -223,13 +229,29 @@ mod tests {
         let now = start + HOUR;
         assert!(!validator.on_claim(GUEST, ADDRESS, now));
         assert_eq!(validator.poll(now), [(GUEST, SolicitRouters)]);
-        assert_eq!(finish(&mut validator), []);
+        assert_eq!(finish(&mut validator), [SolicitRouters, SolicitRouters]);
 
         validator.on_claim(GUEST, ADDRESS, now);
         validator.on_prefix(Ipv6Net::new_assert(ADDRESS, 64), HOUR, now);
         assert_eq!(finish(&mut validator).last(), Some(&Bind(ADDRESS)));
         validator.on_prefix(Ipv6Net::new_assert(ADDRESS, 64), Duration::ZERO, now);
         assert!(!validator.on_claim(GUEST, ADDRESS, now));
+    }
+
+    #[test]
+    fn claim_just_after_an_unanswered_solicitation_gets_another_one() {
+        let start = Instant::now();
+        let mut validator = Validator::default();
+        validator.on_claim(GUEST, "fe80::1".parse().unwrap(), start);
+        assert!(finish(&mut validator).contains(&SolicitRouters));
+        let now = start + Duration::from_secs(2);
+        validator.on_claim(GUEST, ADDRESS, now);
+        assert_eq!(validator.poll(now), []);
+
+        let now = validator.next_timer().unwrap();
+        assert_eq!(validator.poll(now), [(GUEST, SolicitRouters)]);
+        validator.on_prefix(Ipv6Net::new_assert(ADDRESS, 64), HOUR, now);
+        assert_eq!(finish(&mut validator).last(), Some(&Bind(ADDRESS)));
     }
 
     #[test]
