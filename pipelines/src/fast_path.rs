@@ -100,6 +100,7 @@ fn parse_leading(
         _ if from.segment == SegmentId::NONE => return 0,
         Selection::All => return 0,
         Selection::Some(ports) => Some(ports),
+        Selection::Dhcp => Some(Ports::DHCP),
         Selection::None => None,
     };
 
@@ -156,20 +157,17 @@ fn parse(
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
         let needs_stateful_stage = || stateful::inspects_packet(state, from, bytes, layers);
-        let may_need_stateful_stage =
-            |protocol, ports| filter.is_some_and(|filter| filter.may_match(protocol, ports));
+        let may_need_stateful_stage = |ports| filter.is_some_and(|filter| filter.may_match(ports));
         let needs_slow_path = match layers.protocol {
             protocol::TCP => {
                 let (tcp, _) = split_header::<tcp::Header>(transport)?;
                 tcp.has(tcp::SYN)
-                    || may_need_stateful_stage(
-                        protocol::TCP,
-                        [tcp.source_port, tcp.destination_port],
-                    ) && needs_stateful_stage()
+                    || may_need_stateful_stage([tcp.source_port, tcp.destination_port])
+                        && needs_stateful_stage()
             }
             protocol::UDP => {
                 let (udp, _) = split_header::<udp::Header>(transport)?;
-                may_need_stateful_stage(protocol::UDP, [udp.source_port, udp.destination_port])
+                may_need_stateful_stage([udp.source_port, udp.destination_port])
                     && needs_stateful_stage()
             }
             _ => filter.is_some() && needs_stateful_stage(),

@@ -22,6 +22,7 @@ use crate::bridge::guest;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::address::Address;
+use crate::packet::dhcp;
 use crate::packet::headers::split_header;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 use crate::tables::conntrack::{Lookup, Target};
@@ -50,7 +51,7 @@ struct Stage {
 const STAGES: [Stage; 5] = [INTERCEPT_STAGE, HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
 
 static NO_PORTS: PortFilter = PortFilter::of(&[]);
-static DHCP_PORTS: PortFilter = PortFilter::of(&guest::PORTS);
+static DHCP_PORTS: PortFilter = PortFilter::of(&dhcp::PORTS);
 const NOT_FORWARDING: Features = Features::STANDBY.or(Features::BLOCKED);
 
 /// The [`intercept`](crate::bridge::intercept) step inspects DHCP from and to guests, and every
@@ -63,12 +64,12 @@ const INTERCEPT_STAGE: Stage = Stage {
         } else if from.port.bars.has(NOT_FORWARDING) {
             Selection::All
         } else {
-            Selection::Some(Ports::DHCP)
+            Selection::Dhcp
         }
     },
     inspects_packet: |_, from, flow| {
         from.port.bars.has(NOT_FORWARDING)
-            || flow.protocol == protocol::UDP && guest::PORTS.contains(&flow.tuple.destination.port)
+            || flow.protocol == protocol::UDP && dhcp::PORTS.contains(&flow.tuple.destination.port)
     },
     inspects_pair: |_, tables, pair| pair.protocol == protocol::UDP && pair.has_guest(tables),
     // The programs of guests' TAPs have no service flows.
@@ -124,8 +125,7 @@ const NAT_STAGE: Stage = Stage {
     prefilter: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
             sources: state.connections.backend_ports(),
-            destinations: services.backend_ports(),
-            has_dhcp: false,
+            destinations: services.inspected_ports(),
         }),
         None => Selection::None,
     },
@@ -191,6 +191,8 @@ const RETURN_PATH_STAGE: Stage = Stage {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection<'a> {
     None,
+    /// Selects what [`Ports::DHCP`] does, which every other [`Ports`] includes.
+    Dhcp,
     /// Selects unfragmented TCP and UDP packets whose ports match these filters, and all other
     /// kinds of packet.
     Some(Ports<'a>),
@@ -200,9 +202,8 @@ pub(crate) enum Selection<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Ports<'a> {
     sources: &'a PortFilter,
+    /// Includes DHCP's ports.
     destinations: &'a PortFilter,
-    /// Whether UDP packets for DHCP's ports match too.
-    has_dhcp: bool,
 }
 
 /// The packets of one protocol from one address to another.
@@ -356,9 +357,7 @@ impl Selection<'_> {
     fn union(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, selection) | (selection, Self::None) => selection,
-            (Self::Some(first), Self::Some(ports)) if std::ptr::eq(first.sources, &NO_PORTS) => {
-                Self::Some(Ports { has_dhcp: first.has_dhcp || ports.has_dhcp, ..ports })
-            }
+            (Self::Dhcp, selection) | (selection, Self::Dhcp) => selection,
             (Self::Some(_), Self::Some(_)) => Self::Some(Ports::ALL),
             (Self::All, _) | (_, Self::All) => Self::All,
         }
@@ -366,18 +365,13 @@ impl Selection<'_> {
 }
 
 impl Ports<'_> {
-    const ALL: Self =
-        Self { sources: &port_filter::ALL, destinations: &port_filter::ALL, has_dhcp: true };
-    const DHCP: Self = Self { sources: &NO_PORTS, destinations: &NO_PORTS, has_dhcp: true };
+    const ALL: Self = Self { sources: &port_filter::ALL, destinations: &port_filter::ALL };
+    pub(crate) const DHCP: Self = Self { sources: &NO_PORTS, destinations: &DHCP_PORTS };
 
     /// Whether an unfragmented TCP or UDP packet with these ports may need a stateful stage.
     #[inline(always)]
-    pub(crate) fn may_match(self, protocol: u8, [source, destination]: [U16; 2]) -> bool {
-        self.sources.may_contain(source.get())
-            || self.destinations.may_contain(destination.get())
-            || protocol == protocol::UDP
-                && self.has_dhcp
-                && DHCP_PORTS.may_contain(destination.get())
+    pub(crate) fn may_match(self, [source, destination]: [U16; 2]) -> bool {
+        self.sources.may_contain(source.get()) || self.destinations.may_contain(destination.get())
     }
 }
 

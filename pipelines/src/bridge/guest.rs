@@ -17,26 +17,17 @@ use super::{anti_spoof, multicast, neighbor};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
+pub use crate::packet::dhcp::{
+    DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DHCP6_CLIENT_PORT, DHCP6_SERVER_PORT,
+};
 use crate::packet::headers::{layer3, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Features, Tables};
 
-/// The UDP port of DHCP servers (RFC 2131, 4.1).
-pub const DHCP_SERVER_PORT: u16 = 67;
-/// The UDP port of DHCP clients.
-pub const DHCP_CLIENT_PORT: u16 = 68;
-/// The UDP port of DHCPv6 clients (RFC 8415, 7.2).
-pub const DHCP6_CLIENT_PORT: u16 = 546;
-/// The UDP port of DHCPv6 servers.
-pub const DHCP6_SERVER_PORT: u16 = 547;
 /// The ethertype of RARP (RFC 903), which QEMU broadcasts for a guest that has migrated.
 pub const RARP: [u8; 2] = [0x80, 0x35];
-
-/// The UDP destination ports that this stage reads.
-pub(crate) const PORTS: [u16; 4] =
-    [DHCP_SERVER_PORT, DHCP_CLIENT_PORT, DHCP6_CLIENT_PORT, DHCP6_SERVER_PORT];
 
 /// A port with any of these features has [this ingress step](receive).
 pub(crate) const SENDERS: Features = Features::GUEST.or(Features::TRUSTED_DHCP);

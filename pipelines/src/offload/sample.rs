@@ -153,14 +153,9 @@ impl<'a> Context<'a> {
             && service.is_none_or(|service| can_kernel_balance(service))
             && (is_tracked || !request.translates() && !reply.translates())
             && !stateful::prevents_service_flows(self.state, self.tables, &pair)
-            && (has_ephemeral_clients || !self.is_backend_port(services, client.port()))
-            && (is_for_service || !self.is_backend_port(services, backend.port()));
+            && (has_ephemeral_clients || !self.state.may_be_backend_port(services, client.port()))
+            && (is_for_service || !self.state.may_be_backend_port(services, backend.port()));
         is_eligible.then_some(Sample { services: Some(services), is_tracked, flags, ..sample })
-    }
-
-    /// Whether `port` may be a backend's port.
-    pub(super) fn is_backend_port(&self, services: &Services, port: u16) -> bool {
-        self.state.may_be_backend_port(services, port)
     }
 
     /// `None` if an end has an ACL that a worker has to apply to each connection.

@@ -112,7 +112,8 @@ impl ServiceFlows {
             if let Some(services) = sample.services
                 && excluded_segments.insert(sample.segment)
             {
-                let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(services, *port));
+                let ports = (0..=u16::MAX)
+                    .filter(|port| context.state.may_be_backend_port(services, *port));
                 for port in ports {
                     service_table.exclude_port(port);
                 }

@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod class;
+pub(crate) mod dhcp;
 pub mod flow;
 pub mod fragment;
 pub mod headers;

@@ -11,6 +11,7 @@ use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
 
 use crate::packet::address::{Address, Socket};
+use crate::packet::dhcp;
 use crate::tables::conntrack::{Connection, IdleTimeout};
 use crate::tables::maglev::{Candidate, Ring, mix};
 use crate::tables::port_filter::PortFilter;
@@ -18,6 +19,16 @@ use crate::tables::published::Frontend;
 
 /// The port of FTP's control connections.
 pub(crate) const FTP_PORT: u16 = 21;
+
+/// A filter that starts with DHCP's ports.
+#[derive(Debug, PartialEq, Eq)]
+struct InspectedPorts(PortFilter);
+
+impl Default for InspectedPorts {
+    fn default() -> Self {
+        Self(PortFilter::of(&dhcp::PORTS))
+    }
+}
 
 /// The services of one network. All lists are sorted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -28,6 +39,7 @@ pub struct Services {
     backends: Vec<Listener>,
     /// A filter of all backend ports, which quickly rules out most packets.
     port_filter: Arc<PortFilter>,
+    inspected_ports: Arc<InspectedPorts>,
     /// The backends that listen on a port range: each one's first socket, and the number of further
     /// ports.
     backend_ranges: Vec<(Listener, u16)>,
@@ -138,14 +150,17 @@ impl Services {
         let mut backends = Vec::new();
         let mut backend_ranges = Vec::new();
         let port_filter = Arc::<PortFilter>::default();
+        let inspected_ports = Arc::<InspectedPorts>::default();
         for (Listener { protocol, .. }, service) in &listeners {
             for &Backend { socket, .. } in &service.backends {
                 let backend = Listener { protocol: *protocol, socket };
                 let extra_ports = service.extra_ports;
                 backends.push(backend);
                 backend_ranges.extend((extra_ports > 0).then_some((backend, extra_ports)));
-                (0..=extra_ports)
-                    .for_each(|offset| port_filter.insert(socket.port.wrapping_add(offset)));
+                for port in (0..=extra_ports).map(|offset| socket.port.wrapping_add(offset)) {
+                    port_filter.insert(port);
+                    inspected_ports.0.insert(port);
+                }
             }
         }
         backends.sort();
@@ -157,6 +172,7 @@ impl Services {
             published,
             backends,
             port_filter,
+            inspected_ports,
             backend_ranges,
             any_masquerade,
             has_no_health_checks,
@@ -242,6 +258,13 @@ impl Services {
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
         &self.port_filter
+    }
+
+    /// A filter of the [backends' ports](Self::backend_ports) and DHCP's, so that the fast path
+    /// tests a guest's destination port only once.
+    #[inline(always)]
+    pub(crate) fn inspected_ports(&self) -> &PortFilter {
+        &self.inspected_ports.0
     }
 
     pub(crate) fn has_backend_at(&self, protocol: u8, address: Address) -> bool {

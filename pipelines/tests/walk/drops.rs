@@ -125,6 +125,24 @@ fn guests_dhcp_replies_and_a_blocked_ports_frames_are_dropped() {
     assert_eq!(bench.send(0, &dhcp(mac(0), 67)).ports(), [2]);
 }
 
+/// Unicast is eligible for the fast path, which has one filter of ports for all stages.
+#[test]
+fn guests_unicast_dhcp_reply_is_dropped_with_and_without_services() {
+    let builder = ethernet(mac(0), mac(1)).ipv4(v4(0), v4(1), 64).udp(67, 68);
+    let reply = build(|frame| builder.write(frame, &[7; 67]));
+    let one_service = Services::new([service(VIPS[0], UDP, &[(2, 1)])], []);
+    for services in [None, Some(Services::default()), Some(one_service)] {
+        let mut bench = Bench::new();
+        bench.change(|tables| {
+            tables.port_mut(0).bars = Bars::NONE.with(Features::GUEST, true);
+            tables.segment_mut(SECURED).services = services.map(Arc::new);
+        });
+        assert_eq!(bench.send(0, &reply).dropped, ["rogue_dhcp"]);
+        assert_eq!(bench.send(0, &udp_between(0, 1)).ports(), [1]);
+        assert_eq!(bench.switch().fast_path_packets(), 1);
+    }
+}
+
 #[test]
 fn punts_are_rate_limited_per_network() {
     let mut bench = Bench::new();
