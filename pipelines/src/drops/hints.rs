@@ -39,7 +39,7 @@ pub fn remedy(reason: Reason) -> &'static str {
         SPOOFED_ARP | SPOOFED_ND => {
             "The endpoint must announce only its own addresses; or set `anti_spoof = false` on its network."
         }
-        ROGUE_DHCP => "To run a DHCP server in a guest, set `anti_spoof = false` on its network.",
+        ROGUE_DHCP => "To run a DHCP server in a guest, set `dhcp_server = true` on its port.",
         LOOP => "Remove one of the two links that `heddle doctor` names, or run STP on the switch.",
         ROGUE_ROUTER => "In a network with `anti_spoof`, place routers behind its `parent` device.",
         STORM => "Reduce the port's flooded traffic, or raise `storm` in its `limits`.",

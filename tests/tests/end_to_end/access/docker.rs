@@ -25,6 +25,7 @@ fn the_tutorial_works_and_containers_find_no_way_round_their_rules() {
     check_tutorial(&testbed.hosts);
     host.run("docker network create -d heddle --subnet 10.63.0.0/24 net");
     check_mistakes(host);
+    check_trusted_dhcp_server(host);
     check_unenforced_rules(host);
     check_other_networks(host);
     check_resolvers(host);
@@ -122,6 +123,7 @@ fn check_mistakes(host: &Machine) {
         ("acl=allow tcp to example.org", "domain:example.org"),
         ("acl=allow tcp form api", "`form`"),
         ("acls=deny any", "acls"),
+        ("dhcp_server=perhaps", "dhcp_server"),
     ] {
         assert_contains(
             &host.error_of(&format!(
@@ -134,6 +136,14 @@ fn check_mistakes(host: &Machine) {
         &host.error_of("docker network create -d heddle -o 'acl=allow tcp to @lan' bad"),
         "@private",
     );
+}
+
+fn check_trusted_dhcp_server(host: &Machine) {
+    let is_trusted = || host.run("heddle endpoint list --json").contains("dhcp_server");
+    assert!(!is_trusted());
+    host.run("docker run -d --name dhcp --network name=net,driver-opt=dhcp_server=true web");
+    assert!(is_trusted());
+    host.run("docker rm --force dhcp");
 }
 
 /// The engine accepts these rules, and heddle gets none of them.

@@ -132,6 +132,21 @@ fn container_serves_the_guests_of_its_host_only_if_it_is_trusted() {
 }
 
 #[test]
+fn trusted_guest_serves_the_other_guests_of_its_host() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::with_network(&testbed, Fabric::Lan, 1, SUBNET);
+    let server = hosts.add_guest(0, 12);
+    hosts.on(0).run("endpoint update vm12 --dhcp-server");
+    let _server = start_dnsmasq(&server, 100);
+    hosts.create_port(0, 11, "--network vms --allocate=false");
+    let guest = hosts.boot(0, 11);
+    wait_until("the server listens", || server.exec("ss -Hlun").contains(":67 "));
+    assert_contains(&udhcpc_log(&guest), "lease of 10.0.9.100 obtained");
+    add_addresses(&guest, "eth0", &[address(100)]);
+    guest.wait_for_pings(address(12));
+}
+
+#[test]
 fn guests_of_one_name_on_two_hosts_of_a_lan_get_different_mac_addresses() {
     let testbed = Testbed::empty();
     let hosts = Hosts::start(&testbed, Fabric::Lan, 2);
