@@ -32,6 +32,7 @@ pub(super) enum FlowKind {
 }
 
 impl FlowKind {
+    #[inline(always)]
     pub(super) fn of(packet: &Packet) -> Self {
         match packet.layers.kind {
             Kind::Arp => return Self::LinkControl,
@@ -44,7 +45,9 @@ impl FlowKind {
         if is_link_control(packet) {
             return Self::LinkControl;
         }
-        if let Some(error) = IcmpError::of(packet) {
+        if !has_ports(packet.layers.protocol)
+            && let Some(error) = IcmpError::of(packet)
+        {
             return Self::IcmpError(error.inner.protocol, error.inner_tuple);
         }
         let Some(headers) = header_offsets(packet) else { return Self::LaterFragment };

@@ -271,7 +271,7 @@ fn track_flow<T: Trace>(
     let Tuple { port, direction, protocol, ends, .. } = *packet;
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let bytes = if probe::is_probing() { 0 } else { bytes };
-    let (is_original, earlier_stamp) = match find_flow(state, port, protocol, &ends) {
+    let (is_original, earlier_stamp) = match find_flow_inline(state, port, protocol, &ends) {
         // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing
         // an allowed flow's tuple.
         Some((entry, is_original))
@@ -313,10 +313,10 @@ fn track_flow<T: Trace>(
         // Taking this for a reply would let a server that may accept any client send to any
         // address.
         None if direction == Direction::Sent && acls.is_strict() => (true, None),
-        // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower
-        // port is the server, unless the segment is from a proxy.
+        // The roles of a mid-stream TCP segment without a conntrack entry are guessed, unless it is
+        // from a proxy.
         None if protocol == protocol::TCP && !is_syn && packet.client.is_none() => {
-            (ends.source.port >= ends.destination.port, None)
+            (likely_roles(&ends).1, None)
         }
         _ => (true, None),
     };
@@ -404,20 +404,45 @@ const fn flow_lookup(port: PortId, protocol: u8, [client, server]: [Socket; 2]) 
     Lookup { segment: SegmentId(port.0), protocol, client, way: Target::ToService(server) }
 }
 
+/// A packet's likely client and server, and whether that client has sent it. A server mostly has
+/// the lower port.
+#[inline(always)]
+const fn likely_roles(&Ends { source, destination }: &Ends) -> ([Socket; 2], bool) {
+    if source.port >= destination.port {
+        ([source, destination], true)
+    } else {
+        ([destination, source], false)
+    }
+}
+
 /// The flow that a packet belongs to, and whether the packet is in the original direction.
+#[inline(never)]
 fn find_flow<'s>(
     state: &'s WorkerState,
     port: PortId,
     protocol: u8,
     ends: &Ends,
 ) -> Option<(Found<'s>, bool)> {
+    find_flow_inline(state, port, protocol, ends)
+}
+
+/// [`find_flow`] for each packet's lookup, which a copy of the entry through the stack would slow.
+#[inline(always)]
+fn find_flow_inline<'s>(
+    state: &'s WorkerState,
+    port: PortId,
+    protocol: u8,
+    ends: &Ends,
+) -> Option<(Found<'s>, bool)> {
     // ACL conntrack entries have no NAT, so a reply's tuple is the request's, reversed.
-    let find_tuple = |client, server| {
-        state.flows.find(&flow_lookup(port, protocol, [client, server]), state.tick)
-    };
-    let entry = find_tuple(ends.source, ends.destination).map(|entry| (entry, true));
-    let entry =
-        entry.or_else(|| find_tuple(ends.destination, ends.source).map(|entry| (entry, false)));
-    Reads::note(&state.flow_reads, entry.as_ref().map(|(entry, _)| entry));
-    entry
+    let (mut sockets, is_original) = likely_roles(ends);
+    for is_original in [is_original, !is_original] {
+        if let Some(entry) = state.flows.find(&flow_lookup(port, protocol, sockets), state.tick) {
+            Reads::note(&state.flow_reads, Some(&entry));
+            return Some((entry, is_original));
+        }
+        sockets.reverse();
+    }
+    Reads::note(&state.flow_reads, None);
+    None
 }

@@ -1,14 +1,15 @@
 //! Loads the conntrack entries of a batch into the CPU cache before the ACLs read them.
 //!
-//! A lookup in a large table has two dependent cache misses, and a reply has those of two lookups.
-//! Issued for many packets at once, they overlap.
+//! A lookup in a large table has two dependent cache misses. Issued for many packets at once, they
+//! overlap. TLB misses hardly do, so a connection's second bucket is read only if the first lacks
+//! it, which is rare until the table fills.
 
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 
-use super::flow_lookup;
+use super::{flow_lookup, likely_roles};
 use crate::packet::rewrite::{Ends, Headers};
-use crate::tables::conntrack::Table;
+use crate::tables::conntrack::{Candidate, Table};
 
 /// The packets whose misses are in flight together.
 const GROUP_LEN: usize = 32;
@@ -17,27 +18,24 @@ const GROUP_LEN: usize = 32;
 #[inline(never)]
 pub(crate) fn prefetch(flows: &Table, port: PortId, packets: &[Packet]) {
     for group in packets.chunks(GROUP_LEN).filter(|group| group.len() > 1) {
-        let mut hashes = [None; GROUP_LEN];
-        for (hash, packet) in hashes.iter_mut().zip(group) {
-            *hash = prefetch_tags(flows, port, packet);
+        let mut pending = [None; GROUP_LEN];
+        for (candidates, packet) in pending.iter_mut().zip(group) {
+            *candidates = likely_buckets(flows, port, packet);
+            candidates.inspect(|[first, _]| flows.prefetch_bucket(*first));
         }
-        for hash in hashes.into_iter().flatten() {
-            flows.prefetch_entry(hash);
+        for candidates in &mut pending {
+            *candidates = candidates.filter(|[first, _]| !flows.prefetch_entry(*first));
+            candidates.inspect(|[_, second]| flows.prefetch_bucket(*second));
+        }
+        for [_, second] in pending.into_iter().flatten() {
+            flows.prefetch_entry(second);
         }
     }
 }
 
-/// Returns the hash of the packet's likely entry: a server mostly has the lower port.
 #[inline(always)]
-fn prefetch_tags(flows: &Table, port: PortId, packet: &Packet) -> Option<u64> {
+fn likely_buckets(flows: &Table, port: PortId, packet: &Packet) -> Option<[Candidate; 2]> {
     let headers = Headers::of(packet)?;
-    let Ends { source, destination } = Ends::read(packet.data(), &headers)?;
-    let prefetch = |ends| flows.prefetch_tags(&flow_lookup(port, headers.protocol, ends));
-    // The lookup as a request comes first for a reply too.
-    let request_hash = prefetch([source, destination]);
-    Some(if source.port < destination.port {
-        prefetch([destination, source])
-    } else {
-        request_hash
-    })
+    let (sockets, _) = likely_roles(&Ends::read(packet.data(), &headers)?);
+    Some(flows.candidates(&flow_lookup(port, headers.protocol, sockets)))
 }

@@ -34,6 +34,9 @@ const BYTES_PER_ENTRY: usize = 1024;
 /// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of
 /// `CLOCK_MONOTONIC`.
 const TIME_ORIGIN_WORD: usize = 4;
+const LINES_PER_PAGE: usize = 64;
+/// Each takes about a millisecond, for which a worker that uses it waits.
+const HUGE_PAGES_PER_CALL: usize = 4;
 
 /// The NAT and ACL conntrack tables.
 pub(crate) struct ConntrackTables {
@@ -208,6 +211,16 @@ impl ConntrackTables {
         let upper_bound =
             |table: &Table| if table.is_inherited { table.current.capacity() } else { 0 };
         self.tables.each_ref().map(|table| upper_bound(table) as u64)
+    }
+
+    /// Moves a part of each table to huge pages, once it has had as many entries as it has pages.
+    /// Lookups then miss the TLB, and most of its pages are resident already.
+    pub(super) fn use_huge_pages(&self, entries_created: [u64; 2]) {
+        for (table, created) in self.tables.iter().zip(entries_created) {
+            if created >= (table.current.lines() / LINES_PER_PAGE) as u64 {
+                table.current.collapse(HUGE_PAGES_PER_CALL);
+            }
+        }
     }
 
     /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry
@@ -458,7 +471,7 @@ impl Table {
             _ => return,
         };
         let mappings = [source, self.current.memory()];
-        for line in mappings.into_iter().flat_map(|lines| lines.iter().step_by(64)) {
+        for line in mappings.into_iter().flat_map(|lines| lines.iter().step_by(LINES_PER_PAGE)) {
             std::hint::black_box(line.0[0].load(Relaxed));
         }
     }
@@ -482,5 +495,27 @@ impl Table {
                 "connections of the previous process do not fit: raise `host.memory`"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resident_bytes(table: &conntrack::Table) -> i64 {
+        rustix::fs::fstat(table.file().unwrap()).unwrap().st_blocks * 512
+    }
+
+    #[test]
+    fn only_a_table_that_has_had_many_entries_gets_huge_pages() {
+        let create = || conntrack_tables(128 << 20, 67).unwrap();
+        let tables = ConntrackTables::new(create(), "owner", "instance", Duration::ZERO);
+        // What the kernel does on request: before Linux 6.1, nothing.
+        let [collapsed, untouched] = create();
+        collapsed.collapse(HUGE_PAGES_PER_CALL);
+
+        tables.use_huge_pages([100, 10_000]);
+        assert_eq!(resident_bytes(tables.nat()), resident_bytes(&untouched));
+        assert_eq!(resident_bytes(tables.acl()), resident_bytes(&collapsed));
     }
 }

@@ -205,11 +205,17 @@ impl Plane {
 
     /// Upper bounds on the entries ever created in the NAT and ACL tables, by any process.
     pub fn entries_created(&self) -> [u64; 2] {
+        let [inherited_nat, inherited_acl] = self.conntrack.tables.max_inherited_entries();
+        let [nat, acl] = self.entries_created_here();
+        [inherited_nat + nat, inherited_acl + acl]
+    }
+
+    /// The entries that this process has created in the NAT and ACL tables.
+    fn entries_created_here(&self) -> [u64; 2] {
         let total = |count: fn(&Balancing) -> u64| {
             self.balancing().iter().map(|worker| count(worker)).sum::<u64>()
         };
-        let [nat, acl] = self.conntrack.tables.max_inherited_entries();
-        [nat + total(|worker| worker.begun.read()), acl + total(|worker| worker.allowed.read())]
+        [total(|worker| worker.begun.read()), total(|worker| worker.allowed.read())]
     }
 
     /// The MAC learning counters, by worker.
@@ -361,6 +367,7 @@ impl Plane {
         }
         let (connections, datapath) = self.conntrack_parts();
         connections.maintain(&datapath)?;
+        self.conntrack.tables.use_huge_pages(self.entries_created_here());
         if has_services {
             let [created, _] = self.entries_created();
             let (connections, datapath) = self.conntrack_parts();

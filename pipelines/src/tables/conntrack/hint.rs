@@ -12,6 +12,13 @@ use super::{BUCKET_LINES, Found, Lookup, Slot, State, Table, WAYS};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hint(pub(super) u32);
 
+/// A bucket that may have a connection, and the hash tag that it would have there.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidate {
+    bucket: usize,
+    tag: u16,
+}
+
 impl Hint {
     /// No hint. No table has this many slots.
     pub const NONE: Self = Self(u32::MAX);
@@ -63,13 +70,30 @@ impl Table {
         hash.0
     }
 
-    /// Prefetches the entry and the meter of a request's connection, if its hash tag is present.
+    /// The two buckets that may have a request's connection, in the order of a lookup.
     #[inline(always)]
-    pub(crate) fn prefetch_entry(&self, hash: u64) {
-        if let Some(slot) = self.find_tagged(Hash(hash), Some) {
-            prefetch(self.entry_line(slot));
-            self.prefetch_meter(Hint::of(slot).into());
+    pub(crate) fn candidates(&self, request: &Lookup) -> [Candidate; 2] {
+        let hash = self.key.hash(Kind::Dnat, request);
+        self.buckets_of(hash).map(|bucket| Candidate { bucket, tag: hash.tag() })
+    }
+
+    /// Prefetches the hash tags of one bucket.
+    #[inline(always)]
+    pub(crate) fn prefetch_bucket(&self, Candidate { bucket, .. }: Candidate) {
+        self.lines.get(bucket * BUCKET_LINES).inspect(|line| prefetch(*line));
+    }
+
+    /// Prefetches a connection's entry and meter. Returns false if the bucket lacks its hash tag.
+    #[inline(always)]
+    pub(crate) fn prefetch_entry(&self, Candidate { bucket, tag }: Candidate) -> bool {
+        let ways = self.match_mask(bucket, |state| state.tag() == tag);
+        if ways == 0 {
+            return false;
         }
+        let slot = (bucket, ways.trailing_zeros() as usize);
+        prefetch(self.entry_line(slot));
+        self.prefetch_meter(Hint::of(slot).into());
+        true
     }
 
     /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the

@@ -71,6 +71,7 @@ mod witness;
 pub use connection::{Connection, Lookup, Target};
 pub use ended::{Expired, LINGER};
 use hash::{Hash, Key, Kind};
+pub(crate) use hint::Candidate;
 pub use hint::Hint;
 pub use import::{LAYOUT_V2, lines_with_trailer};
 pub use insert::Inserted;
@@ -235,10 +236,11 @@ impl Table {
         }
     }
 
-    /// Backs the table with huge pages: see [`SharedLines::collapse`].
+    /// Backs the table and its meters with huge pages: see [`SharedLines::collapse`].
     #[cfg(not(loom))]
     pub fn collapse(&self, huge_pages: usize) {
         self.lines.collapse(huge_pages);
+        self.meters.get().inspect(|meters| meters.collapse(huge_pages));
     }
 
     /// The descriptor that another process maps; `None` for a table on the heap.
@@ -332,7 +334,11 @@ impl Table {
         now: Tick,
         matches: impl Fn(&Connection) -> bool,
     ) -> Option<Found<'_>> {
-        self.find_tagged(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
+        self.find_tagged(
+            hash,
+            #[inline(always)]
+            |slot| self.live_entry(slot, self.state(slot), now, &matches),
+        )
     }
 
     /// Calls `visit` for each slot in the hash's buckets that has its tag, and returns the first
