@@ -20,8 +20,11 @@ use crate::lab::{Error, Result};
 const TESTPMD: &str = "dpdk-testpmd";
 /// The memory of one testpmd in MiB, and the pages of 2 MiB that all programs of a row need.
 const TESTPMD_MEMORY: u32 = 128;
-const HUGE_PAGES: u32 = 800;
+const HUGE_PAGES: u32 = 1200;
 const FRAME_LEN: u16 = 64;
+/// Each flow's frame has a buffer of its own. With the default size of 2 KiB, TLB misses halve
+/// testpmd's rate at 10,000 flows.
+const BUFFERS: &str = "--total-num-mbufs 28000 --mbuf-size 384 --max-pkt-len 128";
 /// testpmd's numbers of the vhost-user ports.
 const CLIENT_DEVICE: u16 = 1;
 const SERVER_DEVICE: u16 = 3;
@@ -65,7 +68,9 @@ impl Generator {
                 socket.display()
             ));
         }
-        let options = "--rxd 1024 --txd 1024 --burst 64 --no-flush-rx";
+        // By default the driver frees sent buffers only when its ring is full. They have left the
+        // cache by then, and it drops bursts of its own.
+        let options = "--rxd 1024 --txd 1024 --txfreet 960 --burst 64 --no-flush-rx";
         let mut testpmd = start_testpmd(site, 0, &devices.join(" "), options)?;
         let path = directory.join("dpdk/core0/dpdk_telemetry.v2");
         testpmd.wait_for_file(&path)?;
@@ -126,7 +131,7 @@ pub(super) fn start_testpmd(
     let core = site.context.cores[core_index];
     let arguments = format!(
         "{} --lcores 0@{core},1@{core} --file-prefix core{core_index} {devices} -- {options} \
-         --total-num-mbufs 28000 --no-mlockall --stats-period 3600",
+         {BUFFERS} --no-mlockall --stats-period 3600",
         memory_arguments(TESTPMD_MEMORY)
     );
     let directory = site.context.lab.directory().join(site.host.name());

@@ -16,6 +16,7 @@ use crate::document::{Better, HEDDLE};
 use crate::lab::Result;
 use crate::lab::host::Container;
 use crate::lab::process::set_paused;
+use crate::lab::vpp::VPP;
 use dpdk::Generator;
 use switches::Running;
 
@@ -94,6 +95,7 @@ fn measure_row(context: &Comparison<'_>, table: &mut Table<'_>, row: Row) -> Res
     let mut subjects: Vec<(_, Start, _)> = vec![(HEDDLE, switches::heddle, None)];
     if row.function == Function::Bridge {
         subjects.push((OVS, switches::ovs, Some(1.5)));
+        subjects.push((VPP, switches::vpp, Some(1.1)));
         subjects.push((FORWARDER, switches::forwarder, Some(1.0)));
     } else {
         subjects.push((OVS, switches::ovs, Some(2.5)));

@@ -1,4 +1,4 @@
-//! Configures heddle, OVS-DPDK and a bare forwarder for the rows of the vhost-user benchmark.
+//! Configures heddle, OVS-DPDK, VPP and a bare forwarder for the rows of the vhost-user benchmark.
 
 use super::dpdk::{memory_arguments, start_testpmd};
 use super::{CLIENT, Function, SERVER, SERVER_PORT, Site, VIP};
@@ -6,6 +6,7 @@ use crate::lab::daemon::Daemon;
 use crate::lab::ovs::Ovs;
 use crate::lab::process::require_program;
 use crate::lab::switch::Switch;
+use crate::lab::vpp::Vpp;
 use crate::lab::{Result, network};
 
 const OVS_PROGRAM: &str = "ovs-vswitchd-dpdk";
@@ -15,6 +16,7 @@ const OVS_MEMORY: u32 = 400;
 pub(super) enum Running {
     Heddle(Switch),
     Ovs(Ovs),
+    Vpp(Vpp),
     Forwarder(Daemon),
 }
 
@@ -23,6 +25,7 @@ impl Running {
         match self {
             Self::Heddle(switch) => switch.pid(),
             Self::Ovs(ovs) => ovs.pid(),
+            Self::Vpp(vpp) => vpp.pid(),
             Self::Forwarder(testpmd) => testpmd.pid(),
         }
     }
@@ -105,6 +108,28 @@ fn ovs_flows(function: Function) -> Vec<String> {
         flows.push(format!("table=1,{state}dl_dst={mac},actions={port}"));
     }
     flows
+}
+
+/// A bridge domain with static MAC addresses. Each port's classifier checks the sender's addresses.
+pub(super) fn vpp(Site { context, host, sockets, .. }: &mut Site<'_>) -> Result<Running> {
+    Vpp::check_installed()?;
+    let vpp = Vpp::start(context.lab, host, context.cores, &["vhost"])?;
+    vpp.configure("create bridge-domain 1 learn 0")?;
+    for (index, ((mac, address), socket)) in [CLIENT, SERVER].iter().zip(&*sockets).enumerate() {
+        let device = format!("VirtualEthernet0/0/{index}");
+        vpp.configure(&format!(
+            "create vhost-user socket {} server\n\
+             set interface l2 bridge {device} 1\n\
+             l2fib add {mac} 1 {device} static\n\
+             classify table acl-miss-next deny mask l2 src l3 ip4 src\n\
+             classify session acl-hit-next permit table-index {index} \
+                 match l2 src {mac} l3 ip4 src {address}\n\
+             set interface input acl intfc {device} l2-table {index}\n\
+             set interface state {device} up",
+            socket.display()
+        ))?;
+    }
+    Ok(Running::Vpp(vpp))
 }
 
 pub(super) fn forwarder(site: &mut Site<'_>) -> Result<Running> {
