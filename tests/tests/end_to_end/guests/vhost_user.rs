@@ -143,6 +143,21 @@ fn guest_has_dhcp_containers_services_egress_rules_and_anti_spoofing() {
 }
 
 #[test]
+fn capture_has_a_guests_frames_in_both_directions() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::single(&testbed, SUBNET);
+    let client = hosts.on(0);
+    let [mut first, mut second] = [11, 12].map(|number| hosts.add_frontend(0, number, 1));
+    let mut command = client.command("capture --count 2 vm11 udp l4 port 9");
+    let mut capture = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+    client.wait_for_workers("capturing", true);
+    assert_forwards((11, &mut first), (12, &mut second));
+    assert_forwards((12, &mut second), (11, &mut first));
+    let lines = std::io::read_to_string(capture.0.stdout.take().unwrap()).unwrap();
+    assert_contains_all(&lines, &["vm11 in", "10.0.9.11 > 10.0.9.12", "vm11 out"]);
+}
+
+#[test]
 fn guests_on_two_hosts_use_an_encrypted_overlay() {
     let testbed = Testbed::empty();
     let hosts = Hosts::with_network(&testbed, Fabric::Cluster, 2, &format!("{SUBNET} --encrypted"));
