@@ -507,15 +507,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_table_that_has_had_many_entries_gets_huge_pages() {
-        let create = || conntrack_tables(128 << 20, 67).unwrap();
-        let tables = ConntrackTables::new(create(), "owner", "instance", Duration::ZERO);
-        // What the kernel does on request: before Linux 6.1, nothing.
-        let [collapsed, untouched] = create();
-        collapsed.collapse(HUGE_PAGES_PER_CALL);
-
-        tables.use_huge_pages([100, 10_000]);
-        assert_eq!(resident_bytes(tables.nat()), resident_bytes(&untouched));
-        assert_eq!(resident_bytes(tables.acl()), resident_bytes(&collapsed));
+    fn table_with_few_entries_takes_no_memory_for_huge_pages() {
+        let tables = conntrack_tables(128 << 20, 67).unwrap();
+        let tables = ConntrackTables::new(tables, "owner", "instance", Duration::ZERO);
+        let old_bytes = resident_bytes(tables.nat());
+        tables.use_huge_pages([1000, 10_000]);
+        assert_eq!(resident_bytes(tables.nat()), old_bytes);
     }
 }

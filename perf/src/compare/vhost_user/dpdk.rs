@@ -68,8 +68,8 @@ impl Generator {
                 socket.display()
             ));
         }
-        // By default the driver frees sent buffers only when its ring is full. They have left the
-        // cache by then, and it drops bursts of its own.
+        // By default the driver frees sent buffers only when its ring is full, which takes many
+        // cache misses.
         let options = "--rxd 1024 --txd 1024 --txfreet 960 --burst 64 --no-flush-rx";
         let mut testpmd = start_testpmd(site, 0, &devices.join(" "), options)?;
         let path = directory.join("dpdk/core0/dpdk_telemetry.v2");
