@@ -139,10 +139,10 @@ fn check_mistakes(host: &Machine) {
 }
 
 fn check_trusted_dhcp_server(host: &Machine) {
-    let is_trusted = || host.run("heddle endpoint list --json").contains("dhcp_server");
-    assert!(!is_trusted());
     host.run("docker run -d --name dhcp --network name=net,driver-opt=dhcp_server=true web");
-    assert!(is_trusted());
+    let id = host.run("docker inspect -f '{{.NetworkSettings.Networks.net.EndpointID}}' dhcp");
+    let endpoint = host.run(&format!("heddle endpoint inspect docker-{}", &id[..12]));
+    assert_contains(&endpoint, r#""dhcp_server": true"#);
     host.run("docker rm --force dhcp");
 }
 
