@@ -392,17 +392,21 @@ impl Pipeline for Switch {
         let tables = &**self.tables.current();
         let port = tables.port(egress.port);
         match &port.role {
-            Role::Endpoint(segment) if *segment == egress.segment => match &port.policy {
-                None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
-                Some(policy) => {
-                    let emitted = cache::check_egress(state, tables, policy, egress, packets);
-                    if let Some(installer) = &mut self.installer {
-                        let passed = &packets[..emitted.packets];
-                        installer.install_after_egress(state, tables, egress, passed);
+            Role::Endpoint(segment)
+                if *segment == egress.segment && !nat::lan_neighbors::is_bridge_port(port) =>
+            {
+                match &port.policy {
+                    None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
+                    Some(policy) => {
+                        let emitted = cache::check_egress(state, tables, policy, egress, packets);
+                        if let Some(installer) = &mut self.installer {
+                            let passed = &packets[..emitted.packets];
+                            installer.install_after_egress(state, tables, egress, passed);
+                        }
+                        emitted
                     }
-                    emitted
                 }
-            },
+            }
             Role::Tunnel(tunnel) => {
                 overlay::encap::encap_batch(state, port, tunnel, egress, packets)
             }

@@ -23,7 +23,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::gateway::host_port;
 use crate::icmp::too_big;
-use crate::nat::{published, return_path};
+use crate::nat::{lan_neighbors, published, return_path};
 use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
@@ -116,6 +116,9 @@ pub fn emit<T: Trace>(
     match &port.role {
         Role::Endpoint(segment) | Role::Host(segment) => {
             egress::confine(*segment, egress)?;
+            if lan_neighbors::is_bridge_port(port) {
+                lan_neighbors::leave_to_bridge(tables, egress, packet);
+            }
             match &port.policy {
                 None => Continue(()),
                 Some(policy) if T::ON => {

@@ -35,6 +35,7 @@ mod capture;
 mod cluster;
 mod doctor;
 mod explain;
+mod lan_checks;
 pub mod metrics;
 mod names;
 mod objects;

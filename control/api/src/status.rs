@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::doctor::daemon_setup;
 use crate::show::services::Listener;
-use crate::{names, port_checks, show};
+use crate::{lan_checks, names, port_checks, show};
 
 /// The body of `/v1/status`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -93,6 +93,9 @@ pub struct ServiceStatus {
     pub backends: usize,
     /// Those of them that get new connections.
     pub ready: usize,
+    /// Whether this host holds its virtual IP addresses; null if it has no failover.
+    #[serde(default)]
+    pub holds_vips: Option<bool>,
 }
 
 impl Status {
@@ -151,6 +154,7 @@ impl Status {
         // The daemon checks the devices, because the client may be in another network namespace.
         let mut checks = doctor::check_devices(&daemon_setup(daemon));
         checks.extend(port_checks::endpoints(daemon.switch()));
+        checks.extend(lan_checks::services(daemon));
         for mut check in checks.into_iter().filter(Check::is_problem) {
             check.rename(|text| names.replace(text));
             self.problems.push(check);
@@ -233,6 +237,7 @@ fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPo
             continue;
         }
         let ready = backends().filter(|backend| backend.is_serving());
+        let failover = model.service_config(&service.spec.name).and_then(|it| it.failover.as_ref());
         services.push(ServiceStatus {
             name: names.replace(&service.spec.name),
             network: names.replace(&service.spec.network),
@@ -240,6 +245,7 @@ fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPo
             published,
             backends: BTreeSet::from_iter(backends().map(|backend| &backend.backend)).len(),
             ready: BTreeSet::from_iter(ready.map(|backend| &backend.backend)).len(),
+            holds_vips: failover.map(|_| model.holds_vips(&service.spec.name)),
         });
     }
     (services, container_ports)

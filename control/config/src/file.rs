@@ -20,7 +20,7 @@ use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
 use crate::{
     NETWORK, NetworkConfig, ObjectValidator, PEER, PORT, Peer, PortConfig, REMOTE, Remote, SERVICE,
-    Service,
+    ServiceConfig,
 };
 
 /// Maximum size of a configuration file.
@@ -54,7 +54,7 @@ pub struct Configuration {
     /// Networks, in file order.
     pub networks: Vec<NetworkConfig>,
     /// Services, in file order.
-    pub services: Vec<Arc<Service>>,
+    pub services: Vec<Arc<ServiceConfig>>,
     /// Local endpoints, in file order.
     pub ports: Vec<Arc<PortConfig>>,
     /// Statically configured endpoints on other hosts, in file order. There may be many, so they
@@ -296,8 +296,11 @@ pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Configura
         ObjectValidator::add_network_config,
     );
     reader.table_names(RootKeys::network).for_each(|name| reader.validator.declare_network(name));
-    config.services =
-        reader.read_all(RootKeys::service, Service::read, ObjectValidator::add_service);
+    config.services = reader.read_all(
+        RootKeys::service,
+        ServiceConfig::read,
+        ObjectValidator::add_service_config,
+    );
     config.ports =
         reader.read_all(RootKeys::port, PortConfig::read, ObjectValidator::add_port_config);
     config.remotes = reader.read_all(RootKeys::remote, Remote::read, ObjectValidator::add_remote);

@@ -11,7 +11,7 @@ use crate::port::keys::POLICY_KEYS;
 use crate::port::selectors::ApiKeys;
 use crate::{
     Container, ENDPOINT, NETWORK, NetworkConfig, PEER, Peer, PortConfig, Problem, REMOTE, Remote,
-    SERVICE, Schema, Service,
+    SERVICE, Schema, Service, ServiceConfig,
 };
 
 impl NetworkConfig {
@@ -57,7 +57,7 @@ impl Remote {
     }
 }
 
-impl Service {
+impl ServiceConfig {
     /// Reads a service from an API body: JSON with the keys of `[[service]]`.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &SERVICE, Self::read)
@@ -67,7 +67,21 @@ impl Service {
     pub fn from_stored(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         let host = json.as_object_mut().and_then(|keys| keys.remove("host"));
         let host = host.and_then(|host| host.as_str().map(str::to_owned));
-        Ok(Self { host, ..Self::from_json(json)? })
+        let mut config = Self::from_json(json)?;
+        Arc::make_mut(&mut config.spec).host = host;
+        Ok(config)
+    }
+}
+
+impl Service {
+    /// The part of [`ServiceConfig::from_json`] that this type can hold.
+    pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
+        ServiceConfig::from_json(json).map(|config| Arc::unwrap_or_clone(config.spec))
+    }
+
+    /// The part of [`ServiceConfig::from_stored`] that this type can hold.
+    pub fn from_stored(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
+        ServiceConfig::from_stored(json).map(|config| Arc::unwrap_or_clone(config.spec))
     }
 
     /// Reads a service received from another host, ignoring keys that only a newer version knows.

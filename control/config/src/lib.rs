@@ -31,8 +31,9 @@
 //! positions, and keys don't match fields (one list of subnets is four keys).
 //!
 //! Other programs are meant to read configurations with [`Configuration`]. It holds a
-//! [`HostConfig`], [`NetworkConfig`]s and [`PortConfig`]s, which have a field for every key.
-//! [`Config`], [`Host`], [`Network`] and [`Port`] are released types that cannot gain a field.
+//! [`HostConfig`], [`NetworkConfig`]s, [`PortConfig`]s and [`ServiceConfig`]s, which have every key.
+//! [`Config`], [`Host`], [`Network`], [`Port`] and [`Service`] are released types that cannot gain a
+//! field.
 #![forbid(unsafe_code)]
 
 pub mod container;
@@ -97,10 +98,10 @@ pub use released::port::{Access, Guest, Port};
 pub use released::routing::{NetworkDefinition, Routing};
 pub use released::validator::Step;
 pub use schema::Schema;
-pub use service::Service;
 pub use service::balancing::{Affinity, Balance, BalancingPolicy, Idle};
 pub use service::health::{Check, Health};
 pub use service::keys::SERVICE;
+pub use service::{Service, ServiceConfig};
 pub use underlay::encryption::{Encryption, KEY_EXCHANGE_PORT, KeyPolicy};
 pub use underlay::peer::{BadFingerprint, Fingerprint, PEER, Peer};
 pub use underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};

@@ -68,6 +68,7 @@ impl Daemon {
     /// It fails when a worker is gone or stuck.
     pub fn reconcile_devices(&mut self) -> Result<(), SwitchError> {
         self.local.reconcile_devices(&mut self.cluster.state)?;
+        self.maintain_lans()?;
         let found = self.underlay_override();
         if let Some(new) = found.as_ref().filter(|_| found != self.logged_override) {
             tracing::warn!("{}: {}", new.problem, new.fix);

@@ -71,6 +71,11 @@ impl Kind {
             }),
             Self::Service => model.services.get(name).map(|service| {
                 let mut json = service.spec.to_json();
+                if let Some(config) = model.service_config(name) {
+                    let mut config = config::ServiceConfig::clone(config);
+                    config.spec = Arc::clone(&service.spec);
+                    json = config.to_json();
+                }
                 json["origin"] = json!(service.origin);
                 json["vip"] = json!(service.vips);
                 json["ports"] = service.ports.iter().map(|port| port.to_json()).collect();
@@ -176,7 +181,7 @@ impl Kind {
                 Update::Remote { old: read(old, from_json)?, new: read(new, from_json)? }
             }
             Self::Service => {
-                let from_json = |body| config::Service::from_stored(body).map(Arc::new);
+                let from_json = |body| config::ServiceConfig::from_stored(body).map(Arc::new);
                 Update::Service { old: read(old, from_json)?, new: read(new, from_json)? }
             }
         })

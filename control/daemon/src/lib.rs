@@ -25,6 +25,7 @@
 //! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
 //! | `guests` | DHCP, router advertisements and migration for virtual machines |
+//! | `failover` | which services' VIPs this host holds |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 //!
 //! This crate is internal to heddle. Its released items keep working, but are not meant for new
@@ -38,6 +39,7 @@ mod cluster;
 mod data_path;
 mod error;
 mod facade;
+mod failover;
 pub mod graceful;
 mod guests;
 mod handoff;
@@ -67,6 +69,7 @@ pub use cluster::swarm::{SwarmChanges, SwarmDefinitions, SwarmServices, SwarmSta
 pub use cluster::tasks::SwarmTask;
 pub use data_path::UnderlayOverride;
 pub use error::Error;
+pub use failover::FailoverProblem;
 pub use kind::Kind;
 pub use migration::Migrated;
 pub use reload::Reloaded;
@@ -79,6 +82,7 @@ pub struct Daemon {
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
     guests: guests::GuestTimers,
+    failover: failover::Failover,
     path_probes: path_probes::PathProbes,
     /// The last result of [`Daemon::underlay_override`], which has been logged.
     logged_override: Option<UnderlayOverride>,

@@ -32,6 +32,7 @@ impl Daemon {
         let mut daemon =
             Self::start_from(path, HandoffState::default(), &[], &mut FdList::default())?;
         daemon.cluster.resync(&mut daemon.local);
+        daemon.maintain_lans().map_err(Error::Switch)?;
         daemon.open_gate()?;
         daemon.local.clean_private_namespaces();
         Ok(daemon)
@@ -113,6 +114,7 @@ impl Daemon {
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
+        let state_dir = config.host.state.clone();
         let mut local = LocalState::new(config, store, &mut stored, switch, keys)?;
         cluster.import_records(&mut local, inherited.remote_records, inherited.services);
         if is_cold_start {
@@ -131,6 +133,7 @@ impl Daemon {
             local,
             cluster,
             guests: Default::default(),
+            failover: crate::failover::Failover::restore(&state_dir),
             path_probes,
             logged_override: None,
             has_handed_over: false,

@@ -1,4 +1,5 @@
-//! Peers whose backends get no new connections from this host.
+//! Peers whose backends get no new connections from this host, and external backends whose next
+//! hop has stopped answering.
 //!
 //! Avoidance is local and temporary, so it is not part of a service's specification. The backends
 //! keep their existing connections.
@@ -33,14 +34,18 @@ impl Model {
         &'m self,
         service: &'m Service,
     ) -> impl Iterator<Item = (&'m Backend, BackendEligibility, u16)> {
-        let is_preferred = |(backend, eligibility): (&Backend, BackendEligibility)| {
+        let exists = |backend| match self.external_path(service, backend) {
+            Some(path) => path.is_ok_and(|path| path.resolved.is_some()),
+            None => self.address_owner(service.segment, backend).is_some(),
+        };
+        let is_preferred = |(backend, eligibility): (&'m Backend, BackendEligibility)| {
             eligibility == BackendEligibility::All
                 && backend.weight > 0
-                && self.address_owner(service.segment, &backend.place).is_some()
+                && exists(&backend.place)
                 && self.backend_avoidance(service, &backend.place).is_none()
         };
-        let has_other_backend =
-            !self.avoided_peers.is_empty() && service.backends().any(is_preferred);
+        let may_avoid = !self.avoided_peers.is_empty() || !self.lan_state.next_hops.is_empty();
+        let has_other_backend = may_avoid && service.backends().any(is_preferred);
         service.backends().map(move |(backend, eligibility)| {
             let weight = match self.backend_avoidance(service, &backend.place) {
                 Some(Avoidance::Always) => 0,
@@ -64,6 +69,9 @@ impl Model {
     }
 
     fn backend_avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
+        if let Some(path) = self.external_path(service, backend) {
+            return path.ok()?.resolved?.is_silent.then_some(Avoidance::IfPossible);
+        }
         if self.avoided_peers.is_empty() {
             return None;
         }
@@ -93,11 +101,8 @@ impl Inventory {
             };
             service.targets().any(is_avoidance_changed)
         };
-        let to_change = |service: &Arc<Service>| Change::ServiceChanged {
-            old: Arc::clone(service),
-            new: Arc::clone(service),
-        };
-        let changes = self.model.services.values().filter(is_affected).map(to_change).collect();
+        let services = self.model.services.values().filter(is_affected);
+        let changes = services.map(Change::service_recompiled).collect();
         Some(Plan { next, changes, ..Plan::default() })
     }
 }

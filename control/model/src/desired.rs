@@ -94,7 +94,7 @@ pub struct Desired {
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
     /// Whether the remotes are those of the current model, instead of `remotes`.
     pub(crate) keeps_remotes: bool,
-    pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
+    pub(crate) services: Vec<(Origin, Arc<config::ServiceConfig>)>,
     /// The protocols and ports that host programs use, which are not allocated as published ports.
     pub(crate) occupied_ports: BTreeSet<(u8, u16)>,
     /// Whether any outbound static SA uses ESP tunnel mode.
@@ -144,7 +144,7 @@ impl Desired {
             record_skip(&network.name, desired.insert_network(Origin::File, network.clone()));
         }
         for service in &config.services {
-            record_skip(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
+            record_skip(&service.name, desired.insert_service(Origin::File, Arc::clone(service)));
         }
         for port in &config.ports {
             record_skip(&port.name, desired.add_port_or_guest(Origin::File, Arc::clone(port)));
@@ -233,8 +233,8 @@ impl Desired {
                 Ok(())
             }
             Stored::Service(_) => {
-                let service = config::Service::from_stored(body)?;
-                self.add_service(Origin::of_service(&service), Arc::new(service))
+                let service = config::ServiceConfig::from_stored(body)?;
+                self.insert_service(Origin::of_service(&service), Arc::new(service))
             }
         }
     }
@@ -270,7 +270,7 @@ impl Desired {
 
     /// All services: from the configuration file, the API and other cluster hosts.
     pub fn services(&self) -> impl Iterator<Item = &config::Service> {
-        self.services.iter().map(|(_, service)| &**service)
+        self.services.iter().map(|(_, service)| &*service.spec)
     }
 
     /// Returns the validator, which holds all objects, so that later single-object changes can be
@@ -319,7 +319,15 @@ impl Desired {
         origin: Origin,
         service: Arc<config::Service>,
     ) -> Result<(), Vec<Problem>> {
-        self.validator.add_service(&service)?;
+        self.insert_service(origin, Arc::new(service.into()))
+    }
+
+    fn insert_service(
+        &mut self,
+        origin: Origin,
+        service: Arc<config::ServiceConfig>,
+    ) -> Result<(), Vec<Problem>> {
+        self.validator.add_service_config(&service)?;
         self.services.push((origin, service));
         Ok(())
     }

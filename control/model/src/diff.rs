@@ -108,6 +108,12 @@ impl Change {
             Self::ServiceAdded(_) | Self::ServiceRemoved(_) | Self::ServiceChanged { .. }
         )
     }
+
+    /// The change of a service that is equal itself, but has other keys or observed state in the
+    /// model.
+    pub(crate) fn service_recompiled(service: &Arc<Service>) -> Self {
+        Self::ServiceChanged { old: Arc::clone(service), new: Arc::clone(service) }
+    }
 }
 
 impl Model {
@@ -161,6 +167,12 @@ impl Model {
         let added = Change::ServiceAdded;
         let removed = Change::ServiceRemoved;
         changes.extend(diff_map(&old.services, &new.services, added, to_change, removed));
+        let reconfigured = new.service_configs.changes(&old.service_configs);
+        let reconfigured = reconfigured.filter(|(_, old, new)| old != new);
+        let services = reconfigured.filter_map(|(name, ..)| {
+            new.services.get(name).filter(|service| old.services.get(name) == Some(service))
+        });
+        changes.extend(services.map(Change::service_recompiled));
         changes
     }
 }

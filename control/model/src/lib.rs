@@ -15,6 +15,7 @@
 //! | `address_index`, `selector_index`, `service_index` | lookups between services and their backends |
 //! | [`access`] | policies, and the containers that their rules select |
 //! | `lan` | the ports with a LAN behind them |
+//! | `lan_services` | external backends, and the VIPs that this host holds |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
 //! | `desired` | the file's objects merged with those created at run time |
@@ -42,6 +43,7 @@ mod id_table;
 mod ids;
 pub mod ipam;
 mod lan;
+mod lan_services;
 mod network;
 mod overlay;
 mod plan;
@@ -61,7 +63,7 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 use config::service::BackendTarget;
-use config::{NetworkConfig, OUTSIDE, Outside, PortConfig};
+use config::{NetworkConfig, OUTSIDE, Outside, PortConfig, ServiceConfig};
 use dataplane::ids::{PortId, SegmentId};
 
 pub use address_index::{AddressIndex, EndpointRef};
@@ -72,6 +74,7 @@ pub use endpoint::Endpoint;
 pub use guest::{Guest, GuestState, GuestStates, Location};
 pub use id_table::IdTable;
 pub use ids::{Error as IdError, Ids};
+pub use lan_services::{ExternalPath, LanState, NoPath, ResolvedHop};
 pub use network::Network;
 pub use overlay::{Link, MacKey, Peer, Remote, Underlay, VniRecord};
 pub use plan::error::PlanError;
@@ -112,6 +115,8 @@ pub struct Model {
     network_configs: Map<String, Arc<NetworkConfig>>,
     /// All keys of each of `endpoints`, likewise.
     port_configs: Map<String, Arc<PortConfig>>,
+    /// All keys of each of `services`, likewise.
+    service_configs: Map<String, Arc<ServiceConfig>>,
     guests: Arc<BTreeMap<String, Guest>>,
     /// The key `host.learn_guest_addresses`.
     learns_guest_addresses: bool,
@@ -129,6 +134,7 @@ pub struct Model {
     lan_networks: Map<String, ()>,
     /// The peers whose backends get no new connections from this host, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
+    lan_state: Arc<LanState>,
     released: released::ModelViews,
 }
 

@@ -146,6 +146,7 @@ impl Service {
 
     fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
         model.address_owner(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
+            || model.external_path(self, target).is_some_and(|path| path.is_ok())
     }
 
     /// Computes the backend statuses for `spec`, carrying over those of the service's `old`

@@ -8,6 +8,7 @@
 //! | [`guest`] | DHCP, router advertisements and migration for virtual machines | parsed on host, answered on control |
 //! | [`vhost_user`] | the back-end of vhost-user, which sets up a guest's rings | control |
 //! | [`health`] | health checks of service backends | probes on host, results on control |
+//! | [`lan_neighbors`] | ARP and ND for external backends, and announcements of VIPs | control |
 //! | [`snooping`] | IGMP and MLD snooping and querier | control |
 //! | [`pmtu`] | path MTU discovery to peers | control |
 //! | [`path_probe`] | probes of the VXLAN and ESP paths to peers, for `heddle doctor` | control |
@@ -24,6 +25,7 @@ pub mod dns;
 pub mod guest;
 pub mod health;
 pub mod host_stack;
+pub mod lan_neighbors;
 pub mod nexthop;
 pub mod path_probe;
 pub mod pmtu;

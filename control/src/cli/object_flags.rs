@@ -311,11 +311,31 @@ impl Keys for RemoteKeys {
     }
 }
 
-impl Keys for ServiceKeys {
+/// The flags of a service. The labels of a swarm's services have only those of [`ServiceKeys`].
+#[derive(Debug, Args, Serialize)]
+pub(super) struct ServiceFlags {
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(super) keys: ServiceKeys,
+    /// How packets reach backends that are not endpoints: nat (default), or direct, for machines
+    /// that have the virtual IP address too.
+    #[arg(long)]
+    forwarding: Option<String>,
+    /// Hold the virtual IP addresses only while this VRRP instance of keepalived is the master.
+    #[arg(long, value_name = "INSTANCE")]
+    keepalived: Option<String>,
+    /// A cluster member that can hold the virtual IP addresses; repeatable, in order of preference.
+    #[arg(long = "failover-host", value_name = "NAME")]
+    failover_hosts: Vec<String>,
+}
+
+impl Keys for ServiceFlags {
     const API_PATH: &'static str = "services";
     const LIST_TOPIC: Topic = Topic::Services;
 
     fn to_json(&self) -> Map<String, Value> {
-        Self::json(self)
+        let mut json = self.keys.json();
+        json.extend(flags_to_json(self));
+        json
     }
 }

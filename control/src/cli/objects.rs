@@ -5,12 +5,12 @@ use std::io::IsTerminal;
 use api::show::{Topic, rules};
 use clap::{Args, Subcommand};
 use client::Client;
-use client::service_flags::{ServiceKeys, backend_name};
+use client::service_flags::backend_name;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::names::Request;
-use super::object_flags::{Keys, RemoteKeys};
+use super::object_flags::{Keys, RemoteKeys, ServiceFlags};
 use super::show::print_topic;
 use super::{Failure, print, print_json};
 
@@ -74,7 +74,7 @@ pub(super) enum Remotes {
 #[derive(Debug, Subcommand)]
 pub(super) enum Services {
     #[command(flatten)]
-    Object(Box<Object<ServiceKeys>>),
+    Object(Box<Object<ServiceFlags>>),
     /// Stop sending new connections to a backend, and close its remaining ones after the `drain`
     /// timeout.
     Drain {
@@ -134,7 +134,7 @@ pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Fail
         Services::Object(mut command) => {
             // A new service has no backends, so `--backend-add` equals `--backend`.
             if let Object::Create { keys, .. } = &mut *command {
-                keys.backend.append(&mut keys.backend_add);
+                keys.keys.backend.append(&mut keys.keys.backend_add);
             }
             return run(client, *command);
         }
@@ -142,7 +142,7 @@ pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Fail
         Services::Activate { name, backend } => (name, backend, "active"),
     };
     let backend = backend_name(&backend);
-    update::<ServiceKeys>(client, &name, json!({ "backends": { backend: { "state": state } } }))
+    update::<ServiceFlags>(client, &name, json!({ "backends": { backend: { "state": state } } }))
 }
 
 fn request<K: Keys>(method: Method, name: Option<String>, body: Option<Value>) -> Request<'static> {
@@ -200,7 +200,7 @@ mod tests {
             Command::Network(Object::Create { keys, .. }) => keys.to_json(),
             Command::Endpoint(Object::Create { keys, .. }) => keys.to_json(),
             Command::Service(Services::Object(command)) => match *command {
-                Object::Create { keys, .. } | Object::Update { keys, .. } => keys.json(),
+                Object::Create { keys, .. } | Object::Update { keys, .. } => keys.to_json(),
                 other => panic!("{other:?}"),
             },
             other => panic!("{other:?}"),

@@ -124,7 +124,10 @@ fn services(status: &Status) -> String {
         ["service", "network", "address", "published", "backends"].map(|heading| (heading, Left));
     let rows = status.services.iter().map(|row| {
         let backends = format!("{} of {} ready", row.ready, row.backends);
-        [row.name.clone(), row.network.clone(), list(row.address), list(&row.published), backends]
+        let role =
+            row.holds_vips.map_or("", |holds| if holds { " (active)" } else { " (standby)" });
+        let address = list(row.address) + role;
+        [row.name.clone(), row.network.clone(), address, list(&row.published), backends]
     });
     section(columns, rows, "services")
 }

@@ -128,7 +128,8 @@ impl EventLoop {
         let saturation_signal = daemon.borrow().switch().plane.saturation_signal();
         let mut pacing = Pacing::start(daemon.borrow().switch());
         loop {
-            let is_idle = pacing.is_idle(daemon.borrow().switch());
+            let is_idle =
+                pacing.is_idle(daemon.borrow().switch()) && !daemon.borrow().has_failover();
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
             let prober = daemon.borrow().switch().prober().cloned();
             let probe_due = daemon.borrow().next_reachability_probe();

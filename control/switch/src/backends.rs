@@ -9,7 +9,7 @@ use config::service::{BackendTarget, State};
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
 use model::{Change, Inventory, Model, Plan, Service};
-use protocols::health::{CheckResult, CheckResults, Target};
+use protocols::health::{CheckPaths, CheckResult, CheckResults, Target};
 use protocols::host_stack::HealthWatch;
 use tokio::sync::Notify;
 
@@ -130,7 +130,8 @@ impl BackendHealth {
                 plane.set_health_checks(old_port, new_watch(Vec::new()));
             }
             if let Some(port) = port {
-                plane.set_health_checks(port, new_watch(targets));
+                let paths = service.map(|service| check_paths(model, service)).unwrap_or_default();
+                plane.set_health_checks_by_paths(port, new_watch(targets), paths);
                 self.check_ports.insert(name.clone(), port);
             }
         }
@@ -231,8 +232,12 @@ fn targets(model: &Model, service: &Service) -> Vec<(Target, bool)> {
     targets.collect()
 }
 
-/// The health check target of a backend; `None` if the service has no check, the backend is remote,
-/// or its subnet has no gateway to check it from.
+fn check_paths(model: &Model, service: &Service) -> CheckPaths {
+    model.external_paths(service).map(|path| (path.address, path.into())).collect()
+}
+
+/// The health check target of a backend; `None` if the service has no check, the backend is remote
+/// or unresolved, or its subnet has no gateway to check it from.
 fn check_target(model: &Model, service: &Service, backend: &BackendTarget) -> Option<Target> {
     let health_spec = service.spec.health.as_ref()?;
     let protocol = if health_spec.check == Check::Udp { protocol::UDP } else { protocol::TCP };
@@ -240,11 +245,14 @@ fn check_target(model: &Model, service: &Service, backend: &BackendTarget) -> Op
     let listener = ports.iter().find(|port| port.protocol == protocol).or_else(|| ports.first());
     let port = listener.map(|listener| listener.port).or(health_spec.port)?;
     let network = model.networks.get(&service.spec.network)?;
-    let (address, mac) = [true, false].into_iter().find_map(|is_v4| {
-        let (mut address, owner) = model.backend(service.segment, backend, (is_v4, port))?;
+    let local_endpoint = |is_v4| {
+        let (address, owner) = model.backend(service.segment, backend, (is_v4, port))?;
         network.spec.subnet_of(address.ip())?.gateway?;
-        health_spec.port.inspect(|port| address.set_port(*port));
         owner.endpoint.map(|endpoint| (address, endpoint.mac))
+    };
+    let (mut address, mac) = [true, false].into_iter().find_map(|is_v4| {
+        local_endpoint(is_v4).or_else(|| model.external_backend(service, backend, (is_v4, port)))
     })?;
+    health_spec.port.inspect(|port| address.set_port(*port));
     Some(Target { backend: backend.clone(), at: address, mac, rule: health_spec.clone() })
 }

@@ -8,6 +8,7 @@ mod backends;
 mod egress_nat;
 mod features;
 mod host;
+mod lan;
 mod overlay;
 pub(crate) mod policy;
 mod services;
@@ -256,6 +257,7 @@ fn remove_network(tables: &mut Tables, network: &Network) {
         row.gateway = None;
         row.host = None;
         row.routes = None;
+        row.services = None;
     } else {
         *row = Segment::default();
     }

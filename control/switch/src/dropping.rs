@@ -27,7 +27,7 @@ const THRESHOLD: u64 = 8 * DROP_WEIGHT;
 const CAPACITY: u64 = 60;
 
 /// Drops that do not indicate a fault of the receiving port.
-const EXPECTED: [Reason; 21] = [
+const EXPECTED: [Reason; 22] = [
     // The configuration asks for them.
     drops::DENIED,
     drops::ISOLATED,
@@ -44,6 +44,7 @@ const EXPECTED: [Reason; 21] = [
     drops::UNKNOWN_NEIGHBOR,
     drops::NOT_TUNNELED,
     drops::AWAITING_RECORDS,
+    drops::VIP_STANDBY,
     drops::STALE_EGRESS,
     engine::NO_RECEIVER,
     // Loops, services and egress ports have their own findings. A guest that is stopped is no

@@ -12,6 +12,7 @@
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
+//! | `lan_services` | the next hops of external backends, and announcements of VIPs |
 //! | `service_removal` | resets a service's connections ahead of its removal |
 //! | [`access`] | the state of access control, and the connection log |
 //! | `multicast` | IGMP and MLD snooping |
@@ -46,6 +47,7 @@ mod health;
 pub mod host_network;
 mod host_routes;
 pub mod isolation;
+mod lan_services;
 mod link_states;
 pub mod loops;
 mod lower_devices;
@@ -122,6 +124,7 @@ pub struct Switch {
     peers: PeerTracker,
     snooper: Snooper,
     health: BackendHealth,
+    lan_services: lan_services::LanServices,
     duplicates: Duplicates,
     loops: loops::Loops,
     dropping: dropping::Dropping,
@@ -173,6 +176,7 @@ impl Switch {
             peers: PeerTracker::default(),
             snooper: Snooper::new(random_u64()?),
             health: BackendHealth::default(),
+            lan_services: lan_services::LanServices::default(),
             duplicates: Duplicates::default(),
             loops: loops::Loops::default(),
             dropping: dropping::Dropping::default(),

@@ -76,6 +76,7 @@ impl Switch {
         self.snooper().has_member_timer_before(deadline)
             || self.plane.offloaded().is_some_and(|sweeper| sweeper.has_active_flows())
             || self.connection_log().is_busy()
+            || self.lan_services.needs_polling()
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 

@@ -17,7 +17,7 @@ const FIRST_IDLE_HOST: u32 = 1 << 23;
 /// Generates the text of a workload's configuration file.
 pub(super) fn config_toml(workload: &Workload) -> String {
     let Workload { network, frames, .. } = *workload;
-    // A network with a parent cannot have services.
+    // A trunk has no gateway, and so no services.
     let has_idle_services =
         workload.variant() != Variant::NoServices && !matches!(network, Network::Trunks(_));
     [

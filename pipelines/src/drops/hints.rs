@@ -122,6 +122,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         AWAITING_RECORDS => {
             "None: the sender retries. If it lasts for seconds, `heddle cluster status` shows the host that does not answer."
         }
+        VIP_STANDBY => {
+            "None if another host holds it: the sender learns that from its announcement. `heddle status` shows why this one does not."
+        }
         UNANSWERABLE => "The sender must send valid packets from an address of the network.",
         BAD_MEMBERSHIP => "Listeners must send valid reports on the link itself.",
         _ => "",

@@ -63,6 +63,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     AWAITING_RECORDS = "awaiting_records", "heddle has just started, and the packet's destination or backend may be in records that have not arrived from another host yet.";
     ROGUE_DHCP = "rogue_dhcp", "A guest sent a DHCP server's message.";
     LOOP = "loop", "The port is blocked, because it forms a loop with another port.";
+    VIP_STANDBY = "vip_standby", "The packet was for a virtual IP address that this host does not hold.";
 }
 
 /// The first number of the host stack's drop reasons, well above those of the forwarding pipeline.

@@ -27,6 +27,7 @@ use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::Ends;
 use crate::tables::conntrack::return_path::Entry;
 use crate::tables::maps::Neighbor;
+use crate::tables::services::Services;
 use crate::tables::{Role, Tables};
 
 /// Handles frames that this host's or a peer's kernel has sent, and remote endpoints' replies to
@@ -90,7 +91,10 @@ fn forward_from_kernel<T: Trace>(
     answer_for_vip::<T>(state, from, packet)?;
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let mut client_mac = None;
-    if [RELAY_MAC.to_u64(), from.gateway_mac].contains(&addresses.destination) {
+    let bridge_mac = from.services.and_then(|services| services.lan()?.bridge_mac());
+    if [RELAY_MAC.to_u64(), from.gateway_mac].contains(&addresses.destination)
+        || bridge_mac.is_some_and(|mac| mac.to_u64() == addresses.destination)
+    {
         addresses = set_gateway_mac(from, addresses, packet);
         via_kernel::balance_at_vip::<T>(state, tables, from, packet)?;
     } else if let Some(mac) = dnat_client_mac(tables, from, packet) {
@@ -163,7 +167,10 @@ fn answer_for_vip<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let target_ip = neighbor::target_address(packet);
-    if !target_ip.zip(from.services).is_some_and(|(target, services)| services.is_vip(target)) {
+    let is_held_vip = |(target, services): (_, &Services)| {
+        services.is_vip(target) && !services.lan().is_some_and(|lan| lan.is_standby(target))
+    };
+    if !target_ip.zip(from.services).is_some_and(is_held_vip) {
         return Continue(());
     }
     let kind = packet.layers.kind;

@@ -114,11 +114,14 @@ pub fn probes<'a>(
         let request_lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
-            if tables.client_snat_address(segment, service.address) == Some(service.address) {
+            if tables.is_client_snat(connection) {
                 // This is a client SNAT entry, which stores the backend in its `client` field.
                 return [None, backend_syn(tables, segment, None, [service, client])];
             }
-            if tables.is_reversed(connection) || connections.find(&request_lookup, now).is_some() {
+            if tables.is_reversed(connection)
+                || connections.find(&request_lookup, now).is_some()
+                || tables.lan(segment).is_some_and(|lan| lan.is_standby(service.address))
+            {
                 return [None, None];
             }
             let is_to_vip = gateway.owns(service.address.into());
@@ -128,6 +131,9 @@ pub fn probes<'a>(
                 _ if !is_to_vip => {
                     client_snat::translated_source(tables, connections, connection, now)
                         .and_then(|source| backend_syn(tables, segment, None, [source, backend]))
+                }
+                None if tables.has_client_next_hop(connection) => {
+                    backend_syn(tables, segment, None, [source, backend])
                 }
                 None => return [None, None],
                 Some(client_mac) if client_mac == connection.station => {

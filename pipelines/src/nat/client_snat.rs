@@ -13,7 +13,7 @@ use dataplane::time::Tick;
 
 use crate::context::state::WorkerState;
 use crate::drops;
-use crate::packet::address::Socket;
+use crate::packet::address::{Address, Socket};
 use crate::tables::Tables;
 use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, Inserted, Table};
@@ -27,11 +27,12 @@ pub(crate) fn source_for_backend(
     connection: &Connection,
     event: Event,
 ) -> Step<Socket> {
-    let client_socket = Socket { port: connection.source, ..connection.client };
-    if needs_client_snat(tables, connection) {
-        masquerade(state, tables, connection, client_socket, event)
-    } else {
-        Continue(client_socket)
+    if !needs_client_snat(tables, connection) {
+        return Continue(Socket { port: connection.source, ..connection.client });
+    }
+    match tables.client_snat_address(connection.segment, connection.backend.address) {
+        Some(address) => masquerade(state, tables, connection, address, event),
+        None => Break(Verdict::Drop(drops::SPOOFED_IP)),
     }
 }
 
@@ -48,24 +49,22 @@ fn needs_client_snat(tables: &Tables, connection: &Connection) -> bool {
     has_masquerade || routes.is_some_and(|routes| routes.subnet(client.address.into()).is_some())
 }
 
-#[cold]
+/// The client's translated socket. A new SNAT entry gets `address`.
 #[inline(never)]
-fn masquerade(
+pub(super) fn masquerade(
     state: &WorkerState,
     tables: &Tables,
     connection: &Connection,
-    client_socket: Socket,
+    address: Address,
     event: Event,
 ) -> Step<Socket> {
     let Connection { segment, protocol, backend, idle, .. } = *connection;
+    let client_socket = Socket { port: connection.source, ..connection.client };
     let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
     if let Some(entry) = state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick) {
         entry.update(event, state.tick);
         return Continue(entry.connection.service);
     }
-    let Some(address) = tables.client_snat_address(segment, backend.address) else {
-        return Break(Verdict::Drop(drops::SPOOFED_IP));
-    };
     let snat_entry = lookup.new_entry(address, MacAddr::default(), idle);
     let inserted = if tables.host.routes_to(segment, address) {
         state.connections.insert_below_ephemeral(&snat_entry, state.tick)
@@ -123,7 +122,7 @@ pub(crate) fn original_client(
     [backend, translated]: [Socket; 2],
     event: Option<Event>,
 ) -> Option<Socket> {
-    if tables.client_snat_address(segment, backend.address) != Some(translated.address) {
+    if !tables.is_client_snat_address(segment, backend.address, translated.address) {
         return None;
     }
     let entry = state.connections.find_inbound(

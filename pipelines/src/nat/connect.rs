@@ -55,7 +55,12 @@ pub(crate) fn find_or_create<'s>(
         return Continue(Some(entry.connection));
     }
     let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Asked;
-    if is_mid_stream && state.connections.find_ended(lookup, state.tick).is_some() {
+    // With direct routing, the connection may have gone on through another host. If its backend is
+    // gone, the next one resets it.
+    if is_mid_stream
+        && state.connections.find_ended(lookup, state.tick).is_some()
+        && !service().is_some_and(|service| service.routes_directly())
+    {
         return Break(Verdict::Drop(drops::CONNECTION_ENDED));
     }
     match service() {

@@ -8,9 +8,9 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::ethernet;
 
-use super::client_snat;
 use super::published::{self, RELAY_MAC};
 use super::translate::{is_remote, is_via_host_port};
+use super::{client_snat, lan};
 use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -24,6 +24,7 @@ use crate::packet::rewrite::Ends;
 use crate::tables::conntrack::{Connection, Lookup, Target};
 use crate::tables::maps::Neighbor;
 use crate::tables::published::{Frontend, Published};
+use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
 /// Translates an ICMP error that quotes a translated packet. Returns the frame's new MAC addresses.
@@ -48,6 +49,16 @@ pub(crate) fn translate<T: Trace>(
             && let Some((connection, ends, quoted)) = map_backend_error(state, tables, from, &error)
         {
             error.rewrite(packet, &ends, &quoted);
+            if tables.has_client_next_hop(&connection) {
+                return lan::send_to_client::<T>(
+                    state,
+                    tables,
+                    from,
+                    &connection,
+                    addresses,
+                    packet,
+                );
+            }
             let client = Neighbor { segment: from.segment, address: connection.client.address };
             let keeps_destination = ends.destination == error.addrs.destination;
             let Some(mac) = tables.neighbors.find(client).filter(|_| keeps_destination) else {
@@ -69,10 +80,22 @@ pub(crate) fn translate<T: Trace>(
     let Some((connection, ends, quoted)) = translation else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
     state.trace::<T>(|| TraceEvent::Balanced { service, backend });
+    let lan = tables.lan(from.segment).filter(|_| is_for_gateway);
+    if let Some(external) = lan.and_then(|lan| lan.backend(backend.address)) {
+        let listener = Listener { protocol: connection.protocol, socket: service };
+        let service = from.services.and_then(|services| services.find(listener));
+        if !service.is_some_and(|service| service.routes_directly()) {
+            error.rewrite(packet, &ends, &quoted);
+        }
+        return lan::send(state, tables, from, external.next_hop, addresses, packet);
+    }
     error.rewrite(packet, &ends, &quoted);
     let Some(l2) = header_mut::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
     if is_for_gateway {
-        l2.destination = connection.station;
+        let endpoint = Neighbor { segment: from.segment, address: backend.address };
+        let backend_mac = tables.neighbors.find(endpoint);
+        let backend_mac = backend_mac.filter(|_| tables.has_client_next_hop(&connection));
+        l2.destination = backend_mac.unwrap_or(connection.station);
     } else if ends != error.addrs {
         l2.source = MacAddr::from_u64(from.gateway_mac);
     }
@@ -102,11 +125,11 @@ pub(crate) fn forward_external<T: Trace>(
     let lookup = lookup_in(segment);
     let connection = state.connections.find(&lookup, state.tick).map(|entry| entry.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
-    let backend_path = connection.and_then(|connection| {
-        let neighbor = Neighbor { segment, address: connection.backend.address };
-        Some((connection, gateway?, published::find_endpoint(tables, neighbor)?))
-    });
-    let Some((connection, gateway, (mac, port))) = backend_path else {
+    let Some((connection, gateway)) = connection.zip(gateway) else {
+        return Break(Verdict::Drop(drops::NO_BACKEND));
+    };
+    let Some((mac, port)) = lan::find_backend(state, tables, segment, connection.backend.address)?
+    else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     let Connection { service, backend, source, .. } = connection;

@@ -28,7 +28,7 @@ use dataplane::wire::{ethernet, protocol, tcp};
 use super::connect::{Request, find_or_create};
 use super::reject::reject_client;
 use super::translate::{Flow, apply_translation};
-use super::{abort, client_snat, errors, ftp, via_kernel};
+use super::{abort, client_snat, errors, ftp, lan, via_kernel};
 use crate::bridge::mss;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -111,11 +111,13 @@ pub(crate) fn load_balance<T: Trace>(
     let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop };
     let connection = find_or_create(state, find_service, request, |_| next_hop);
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
-    let backend_path = connection.and_then(|connection| {
-        let neighbor = Neighbor { segment, address: connection.backend.address };
-        Some((connection, segment_row?.gateway.as_ref()?, find_endpoint(tables, neighbor)?))
-    });
-    let Some((connection, gateway, (mac, port))) = backend_path else {
+    let backend_path = match connection {
+        Some(connection) => lan::find_backend(state, tables, segment, connection.backend.address)?,
+        None => None,
+    };
+    let gateway = segment_row.and_then(|row| row.gateway.as_ref());
+    let (Some(connection), Some(gateway), Some((mac, port))) = (connection, gateway, backend_path)
+    else {
         return Break(reject_client::<T>(state, tables, from, segment, &flow, packet));
     };
     state.connections.track_address(&connection, state.tick);

@@ -11,7 +11,7 @@ use zerocopy::FromBytes;
 
 use super::connect::{Request, find_or_create};
 use super::published::RELAY_MAC;
-use super::{abort, client_snat, errors, published};
+use super::{abort, client_snat, errors, lan, lan_neighbors, published};
 use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -61,6 +61,10 @@ fn translate_with_services<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     state.translated = None;
+    let addresses = match services.lan() {
+        Some(lan) => lan_neighbors::receive::<T>(state, lan, from, addresses, packet)?,
+        None => addresses,
+    };
     if addresses.is_to_group() || is_echo_request(packet) {
         return Continue(addresses);
     }
@@ -222,11 +226,12 @@ fn translate_request<T: Trace>(
     let lookup = flow.ct_key(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.tcp_flags, true);
-    // A hairpin reply goes to the VIP at the client's source port. If a service covers that port,
-    // the reply could be mistaken for a request.
-    let is_syn = flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_hairpin_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
-    let find_service = || services.find(listener).filter(|_| !is_hairpin_reply());
+    let lan = services.lan();
+    if lan.is_some_and(|lan| lan.is_standby(destination.address)) {
+        return Break(Verdict::Drop(drops::VIP_STANDBY));
+    }
+    let find_service =
+        || services.find(listener).filter(|_| !is_reply_to_vip(state, tables, from, &flow));
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
     let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None };
     let connection = find_or_create(state, find_service, request, |backend| {
@@ -234,15 +239,32 @@ fn translate_request<T: Trace>(
         // works only if client and backend address match.
         let is_other_address =
             is_source_mac(backend.station) && backend.socket.address != client.address;
-        (!is_other_address).then_some(backend.station)
+        match lan {
+            Some(lan) if is_other_address && lan.backend(backend.socket.address).is_none() => None,
+            Some(_) if !tables.is_endpoint(from.segment, client.address) => {
+                Some(MacAddr::from_u64(addresses.source))
+            }
+            _ => (!is_other_address).then_some(backend.station),
+        }
     });
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     // An endpoint that keeps its address at a published port matches the entry of its own
     // connection, which the kernel has to forward.
     let connection = connection.filter(|_| !tables.is_entry(destination.address));
     let Some(connection) = connection else {
+        if let Some(lan) = lan {
+            lan::reject_routed_client::<T>(state, tables, lan, from, &flow, packet)?;
+        }
         return translate_reply::<T>(state, tables, from, addresses, flow, packet);
     };
+    if let Some(lan) = lan
+        && let Some(service) = services.find(listener)
+    {
+        let request = lan::Request { service, connection: &connection, addresses, flow };
+        if let Some(next) = lan::forward_request::<T>(state, tables, lan, from, &request, packet)? {
+            return Continue(next);
+        }
+    }
     let Connection { source, service, backend, station: mac, .. } = connection;
     // A hairpinned packet needs SNAT, since a host discards packets from its own address.
     let source_ip = if is_source_mac(mac) { service.address } else { client.address };
@@ -255,6 +277,17 @@ fn translate_request<T: Trace>(
         l2.destination = mac;
     }
     Continue(MacAddresses { destination: mac.to_u64(), ..addresses })
+}
+
+/// Whether a packet for a service's port is the reply to a client that got the VIP as its source: in
+/// a hairpin, or by SNAT on a named bridge.
+#[inline(never)]
+fn is_reply_to_vip(state: &WorkerState, tables: &Tables, from: &Origin<'_>, flow: &Flow) -> bool {
+    let ends = [flow.tuple.source, flow.tuple.destination];
+    let snat_client =
+        || client_snat::original_client(state, tables, from.segment, flow.protocol(), ends, None);
+    flow.tcp_flags & (tcp::SYN | tcp::ACK) != tcp::SYN
+        && (find_hairpin(state, from, flow).is_some() || snat_client().is_some())
 }
 
 /// Translates a backend's reply that is sent to the gateway, because the client is external, in
@@ -298,10 +331,14 @@ fn translate_reply<T: Trace>(
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::reset_or_drop::<T>(state, from, &flow, packet)),
         }
+        let tuple = Ends { source: connection.service, destination: connection.client };
+        if mac.is_none() && tables.has_client_next_hop(&connection) {
+            apply_translation::<T>(state, &connection, flow, tuple, packet);
+            return lan::send_to_client::<T>(state, tables, from, &connection, addresses, packet);
+        }
         if mac.is_none() && !is_via_host_port(from, &connection) {
             return published::translate_reply::<T>(state, tables, from, &connection, flow, packet);
         }
-        let tuple = Ends { source: connection.service, destination: connection.client };
         apply_translation::<T>(state, &connection, flow, tuple, packet);
         let Some(mac) = mac else {
             let sender = if connection.is_direct() { connection.station } else { RELAY_MAC };

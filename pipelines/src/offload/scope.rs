@@ -21,7 +21,7 @@ use crate::tables::host::HostLink;
 use crate::tables::maglev::mix;
 use crate::tables::maps::Neighbor;
 use crate::tables::published::Published;
-use crate::tables::services::Services;
+use crate::tables::services::{Lan, Services};
 use crate::tables::{Identity, Port, Role, Segment, Tables};
 
 /// The set of offloaded flows that a table change can affect.
@@ -240,7 +240,9 @@ impl Scope {
                 .as_ref()
                 .map(|own| (own.mac, own.first_address(true), own.first_address(false)));
             let host_stack = host.as_ref().map(|host| host.port);
-            let services = services.as_ref().map(|services| services.has_no_health_checks);
+            let services = services.as_ref().map(|services| {
+                (services.has_no_health_checks, services.lan().map(Lan::bridge_mac))
+            });
             (gateway, ageing, host_stack, guarded, services, routes)
         }
         if unicast_fields(segment) != unicast_fields(other) {

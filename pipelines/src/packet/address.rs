@@ -127,7 +127,7 @@ pub(crate) fn network_and_mask((address, length): (IpAddr, u8)) -> (u128, u128) 
 }
 
 /// Whether an address is unicast and routable beyond its link (RFC 1812, 5.3.7; RFC 4291, 2.5.6).
-pub(crate) fn is_routable(address: IpAddr) -> bool {
+pub fn is_routable(address: IpAddr) -> bool {
     match address {
         // 224 and above are multicast, class E and broadcast.
         IpAddr::V4(address) => {

@@ -9,7 +9,7 @@ use super::conntrack::{Connection, return_path};
 use super::maps::Neighbor;
 use super::published::Frontend;
 use super::routes::Routes;
-use super::services::Listener;
+use super::services::{Lan, Listener};
 use super::{Segment, Tables, host};
 use crate::packet::address::Address;
 
@@ -33,7 +33,14 @@ impl Tables {
         }
         let Some(services) = services else { return false };
         if let Some(service) = services.find(Listener { protocol, socket: service }) {
-            return service.backend_at(backend).is_some_and(|backend| backend.station == mac);
+            // The entry of an external client has no backend's MAC address, and that of an
+            // external backend may change.
+            let ignores_mac = services.lan().is_some_and(|lan| {
+                lan.backend(backend.address).is_some()
+                    || !self.is_endpoint(segment, connection.client.address)
+            });
+            let backend = service.backend_at(backend);
+            return backend.is_some_and(|backend| ignores_mac || backend.station == mac);
         }
         if let Some(ftp) = services.ftp_service(protocol, service) {
             return ftp.backends().iter().any(|server| server.station == mac);
@@ -97,16 +104,65 @@ impl Tables {
             || self.published.as_ref().is_some_and(|local| local.addresses.contains(&entry))
     }
 
-    /// Whether the connection is the SNAT of a client to the gateway's address.
-    fn is_client_snat(&self, connection: &Connection) -> bool {
-        let address = connection.service.address;
-        self.client_snat_address(connection.segment, address) == Some(address)
+    /// Whether the connection is the SNAT of a client, which has the backend in its `client` field.
+    pub(crate) fn is_client_snat(&self, connection: &Connection) -> bool {
+        let Connection { segment, client: backend, service, .. } = *connection;
+        self.is_client_snat_address(segment, backend.address, service.address)
+            && !self.is_to_listener(connection)
     }
 
-    /// The gateway's address for client SNAT in this network, of the same IP version as `address`.
+    /// Whether a backend may see masqueraded clients at `address`.
+    #[inline(always)]
+    pub(crate) fn is_client_snat_address(
+        &self,
+        segment: SegmentId,
+        backend: Address,
+        address: Address,
+    ) -> bool {
+        let is_on_bridge = |lan: &Lan| lan.bridge_mac().is_some() && lan.backend(backend).is_some();
+        match self.segment(segment).and_then(|row| row.services.as_deref()) {
+            Some(services) if services.lan().is_some_and(is_on_bridge) => services.is_vip(address),
+            _ => self.client_snat_address(segment, backend) == Some(address),
+        }
+    }
+
+    /// The gateway's address at which a backend with this `address` sees masqueraded clients.
     #[inline(always)]
     pub fn client_snat_address(&self, segment: SegmentId, address: Address) -> Option<Address> {
-        self.segment(segment)?.gateway.as_ref()?.first_address(address.is_v4())
+        match self.lan(segment).and_then(|lan| lan.backend(address)) {
+            Some(backend) => backend.subnet.gateway.map(Address::from),
+            None => self.segment(segment)?.gateway.as_ref()?.first_address(address.is_v4()),
+        }
+    }
+
+    /// The LAN of a network with services, if it can have one.
+    #[inline(always)]
+    pub fn lan(&self, segment: SegmentId) -> Option<&Lan> {
+        self.segment(segment)?.services.as_deref()?.lan()
+    }
+
+    /// Whether an endpoint on any host has this address.
+    #[inline(always)]
+    pub(crate) fn is_endpoint(&self, segment: SegmentId, address: Address) -> bool {
+        self.neighbors.find(Neighbor { segment, address }).is_some()
+    }
+
+    /// Whether a connection is from an [external client](crate::nat::lan) to a VIP, so that its
+    /// entry has the client's next hop. One from version 0.4.0 or earlier has the backend's MAC
+    /// address until the client's next packet.
+    #[inline(always)]
+    pub(crate) fn has_client_next_hop(&self, connection: &Connection) -> bool {
+        let Connection { segment, client, backend, station, .. } = *connection;
+        self.lan(segment).is_some()
+            && !self.is_endpoint(segment, client.address)
+            && self.is_to_listener(connection)
+            && self.neighbors.find(Neighbor { segment, address: backend.address }) != Some(station)
+    }
+
+    fn is_to_listener(&self, connection: &Connection) -> bool {
+        let listener = Listener { protocol: connection.protocol, socket: connection.service };
+        let services = self.segment(connection.segment).and_then(|row| row.services.as_deref());
+        services.is_some_and(|services| services.find(listener).is_some())
     }
 
     fn is_egress_nat(&self, connection: &Connection) -> bool {

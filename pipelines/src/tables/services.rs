@@ -2,6 +2,7 @@
 
 mod difference;
 mod former_ports;
+mod lan;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use crate::tables::conntrack::{Connection, IdleTimeout};
 use crate::tables::maglev::{Candidate, Ring, mix};
 use crate::tables::port_filter::PortFilter;
 use crate::tables::published::Frontend;
+
+pub use lan::{ExternalBackend, Lan};
 
 /// The port of FTP's control connections.
 pub(crate) const FTP_PORT: u16 = 21;
@@ -55,6 +58,8 @@ pub struct Services {
     /// Pairs that were in `frontends` and [may still have connections](former_ports), the latest
     /// first.
     former: Vec<(Listener, Frontend)>,
+    /// `None` if the network's only hosts are its endpoints.
+    lan: Option<Arc<Lan>>,
 }
 
 /// The protocol, VIP and port of a service.
@@ -76,6 +81,8 @@ pub struct Service {
     /// offset.
     first: u16,
     extra_ports: u16,
+    /// Whether external backends get the packets without NAT.
+    routes_directly: bool,
     /// The Maglev lookup table; `None` if at most one backend accepts new connections.
     maglev: Option<Ring>,
     /// Whether the Maglev table is shared with another port of the service.
@@ -179,7 +186,20 @@ impl Services {
             frontends,
             vips,
             former: Vec::new(),
+            lan: None,
         }
+    }
+
+    /// Sets the table of the network's LAN, which follows that of the `previous` services.
+    #[must_use]
+    pub fn with_lan(self, lan: Option<Lan>, previous: &Self) -> Self {
+        Self { lan: lan.map(|lan| Arc::new(lan.succeeding(previous.lan()))), ..self }
+    }
+
+    /// The table of the network's LAN, if it can have one.
+    #[inline(always)]
+    pub fn lan(&self) -> Option<&Lan> {
+        self.lan.as_deref()
     }
 
     /// Sets whether any service has a health check, whose replies the gateway must receive. The
@@ -288,6 +308,7 @@ impl Services {
             && self.frontends == other.frontends
             && self.vips == other.vips
             && self.former == other.former
+            && self.lan == other.lan
             && self.has_no_health_checks == other.has_no_health_checks
     }
 
@@ -340,6 +361,7 @@ impl Service {
             settings,
             first: 0,
             extra_ports: 0,
+            routes_directly: false,
             maglev,
             shares_maglev_table,
             conn_counts,
@@ -369,6 +391,18 @@ impl Service {
         let first = *ports.start();
         let last = *ports.end();
         Self { first, extra_ports: last.saturating_sub(first), ..self }
+    }
+
+    /// Sets whether [external backends](ExternalBackend) get the packets without NAT.
+    #[must_use]
+    pub fn with_direct_routing(self, routes_directly: bool) -> Self {
+        Self { routes_directly, ..self }
+    }
+
+    /// Whether external backends get the packets without NAT.
+    #[inline(always)]
+    pub const fn routes_directly(&self) -> bool {
+        self.routes_directly
     }
 
     /// Whether the service has exactly these backends, settings and ports.
@@ -492,8 +526,8 @@ impl Service {
 /// Services are equal if their configuration is; connection counts are ignored.
 impl PartialEq for Service {
     fn eq(&self, other: &Self) -> bool {
-        (&self.backends, self.settings, self.extra_ports)
-            == (&other.backends, other.settings, other.extra_ports)
+        (&self.backends, self.settings, self.extra_ports, self.routes_directly)
+            == (&other.backends, other.settings, other.extra_ports, other.routes_directly)
     }
 }
 

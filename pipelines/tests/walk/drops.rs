@@ -103,6 +103,8 @@ fn every_drop_reason_is_covered_by_a_test() {
     // In `services` and `service_fragments`:
     tested.extend(["tuple_clash", "connections_full", "client_limit", "connection_ended"]);
     tested.extend(["early_fragment", "overlapping_fragment", "awaiting_records"]);
+    // In `service_lan`:
+    tested.insert("vip_standby");
     for (reason, port, frame) in spoofing_cases().into_iter().chain(non_spoofing_cases()) {
         let outcome = bench.send(port, &frame);
         assert_eq!(outcome.dropped, [reason], "{frame:02x?}");

@@ -29,6 +29,7 @@ mod reuse;
 mod routing;
 mod service_errors;
 mod service_fragments;
+mod service_lan;
 mod service_reject;
 mod services;
 mod stateful;

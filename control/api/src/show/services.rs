@@ -73,7 +73,8 @@ pub struct Backend {
     /// The relative weight; zero means no new connections. It is zero on a host that is
     /// unreachable.
     pub weight: u16,
-    /// `active`, `draining`, `drained`, `down`, or `missing` if no endpoint has its name.
+    /// `active`, `draining`, `drained`, `down`, or `missing` if no endpoint has its name and no
+    /// machine answers at its address.
     pub state: String,
     /// Seconds since draining began.
     pub draining_for: Option<u64>,
@@ -295,13 +296,19 @@ fn backend_rows(
     let weighted_backends = model.weighted_backends(service).zip(&service.standings);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
         let resolved = model.backend(segment, &backend.place, (v4, port.port));
-        let target = resolved.map(|(address, _)| address);
+        let external = model.external_backend(service, &backend.place, (v4, port.port));
+        let target = resolved.map(|(address, _)| address).or(external.map(|(address, _)| address));
         let is_remote = resolved.is_some_and(|(_, owner)| owner.endpoint.is_none());
         if is_remote && published.is_some_and(|published| published.is_local) {
             return None;
         }
         // Skip a backend that exists but has no address of this row's IP version.
         if target.is_none() && model.address_owner(segment, &backend.place).is_some() {
+            return None;
+        }
+        let has_other_version = |path: model::ExternalPath<'_>| path.address.is_ipv4() != v4;
+        let path = model.external_path(service, &backend.place);
+        if path.is_some_and(|path| path.is_ok_and(has_other_version)) {
             return None;
         }
         // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::{
     Access, Cluster, Configuration, Encryption, Guest, Host, HostConfig, Network, NetworkConfig,
     NetworkDefinition, Outside, Peer, Port, PortConfig, Remote, Report, Routing, Sa, Service,
-    Underlay,
+    ServiceConfig, Underlay,
 };
 
 /// The part of a [`Configuration`] that [`Host`], [`Network`] and [`Port`] can hold.
@@ -108,7 +108,7 @@ impl From<&Configuration> for Config {
             peers: config.peers.clone(),
             sas: config.sas.clone(),
             networks: config.networks.iter().map(Network::from).collect(),
-            services: config.services.clone(),
+            services: config.services.iter().map(|service| Arc::clone(&service.spec)).collect(),
             ports: config.ports.iter().map(|port| Port::from(&**port)).collect(),
             remotes: config.remotes.clone(),
         }
@@ -126,7 +126,11 @@ impl From<&Config> for Configuration {
             peers: config.peers.clone(),
             sas: config.sas.clone(),
             networks: config.networks.iter().map(NetworkConfig::from).collect(),
-            services: config.services.clone(),
+            services: config
+                .services
+                .iter()
+                .map(|spec| Arc::new(Arc::clone(spec).into()))
+                .collect(),
             ports: config.ports.iter().map(|port| Arc::new(port.into())).collect(),
             remotes: config.remotes.clone(),
             ..Self::default()
@@ -153,6 +157,15 @@ impl ConfigFile {
             busy_poll: self.busy_poll,
             ..self.config.host.with_rest(self.source.host.clone())
         }
+    }
+
+    fn service_configs(&self) -> Vec<Arc<ServiceConfig>> {
+        let sources: HashMap<_, _> = self.source.services.iter().map(|s| (&s.name, &**s)).collect();
+        let to_config = |spec: Arc<Service>| match sources.get(&spec.name) {
+            Some(&source) => ServiceConfig { spec, ..source.clone() },
+            None => spec.into(),
+        };
+        self.config.services.iter().cloned().map(to_config).map(Arc::new).collect()
     }
 
     fn port_configs(&self) -> Vec<Arc<PortConfig>> {
@@ -207,6 +220,7 @@ impl From<&ConfigFile> for Configuration {
             host: file.host_config(),
             networks: file.networks.iter().map(NetworkConfig::from).collect(),
             ports: file.port_configs(),
+            services: file.service_configs(),
             written_keys: file.source.written_keys.clone(),
             ..Self::from(&file.config)
         }
@@ -219,6 +233,7 @@ fn warn_of_other_keys(path: &Path, file: &Configuration, has_network_keys: bool)
         (kept.host != file.host, "[host]"),
         (has_network_keys, "[[network]]"),
         (kept.ports != file.ports, "[[port]]"),
+        (kept.services != file.services, "[[service]]"),
     ] {
         if has_keys {
             let path = path.display();

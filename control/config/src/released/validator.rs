@@ -41,7 +41,10 @@ impl From<&Step> for Update {
                 Self::Endpoint { old: old.map(to_config), new: new.map(to_config) }
             }
             Step::Remote { old, new } => Self::Remote { old, new },
-            Step::Service { old, new } => Self::Service { old, new },
+            Step::Service { old, new } => {
+                let to_config = |spec: Arc<Service>| Arc::new(spec.into());
+                Self::Service { old: old.map(to_config), new: new.map(to_config) }
+            }
         }
     }
 }
@@ -55,6 +58,11 @@ impl ObjectValidator {
     /// See [`Self::add_port_config`].
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
         self.add_port_config(&port.into())
+    }
+
+    /// See [`Self::add_service_config`].
+    pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
+        self.add_service_config(&Arc::new(service.clone()).into())
     }
 
     /// See [`Self::add_standby_config`].

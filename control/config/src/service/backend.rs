@@ -28,7 +28,8 @@ keys! {
 
     /// Name of an endpoint on any host. Use either this or `address`.
     endpoint: String = NAME, json: backend.place.endpoint();
-    /// An address in the network, with an optional port that overrides `target`.
+    /// The address of an endpoint or of [another machine](services.md#external-backends), with an
+    /// optional port that overrides `target`.
     address: BackendTarget = BACKEND_ADDRESS,
         json: backend.place.endpoint().is_none().then(|| backend.place.to_string());
     /// Relative weight. A backend with weight 0 gets no new connections.

@@ -6,7 +6,7 @@ use super::backend::BACKEND;
 use super::balancing::{AFFINITY, Affinity, Balance, IDLE, Idle};
 use super::health::HEALTH;
 use super::listener::LISTENER;
-use super::{Mode, Service};
+use super::{Forwarding, Mode, ServiceConfig};
 use crate::document::values::{self, ADDRESS, BOOLEAN, DURATION, NAME};
 use crate::document::{Format, Table, keys, list, table, tables};
 use crate::text;
@@ -15,7 +15,7 @@ use crate::units::Interval;
 keys! {
     /// The keys of `[[service]]`.
     pub const SERVICE: "[[service]]";
-    struct ServiceKeys for service: Service;
+    struct ServiceKeys for service: ServiceConfig;
 
     /// Name of the service.
     name: String = NAME, required: "the service's name", json: service.name;
@@ -47,7 +47,21 @@ keys! {
     idle: Table = table(&IDLE),
         json: Some(service.sharing.idle).filter(|idle| !Idle::is_default(idle));
     /// SNAT external clients, so that backends see the gateway's address instead of the client's.
+    /// At a virtual IP address, it applies only to [external
+    /// backends](services.md#external-backends).
     masquerade: bool = BOOLEAN, default: false, json: service.sharing.masquerade;
+    /// How packets reach [external backends](services.md#external-backends). nat: with the
+    /// backend's address as their destination; direct: unchanged, to a backend that has the virtual
+    /// IP address too.
+    forwarding: Forwarding = Forwarding::FORMAT, default: "nat",
+        json: Self::forwarding.unless_default(service.forwarding);
+    /// Name of a VRRP instance of keepalived. This host [holds the virtual IP
+    /// addresses](services.md#failover) only while that is the master.
+    keepalived: String = NAME, json: service.keepalived_instance();
+    /// Names of cluster members, instead of `keepalived`. The first that is alive [holds the virtual
+    /// IP addresses](services.md#failover).
+    failover_hosts: String = list(&NAME),
+        json: Some(service.failover_hosts()).filter(|hosts| !hosts.is_empty());
 }
 
 const DRAIN_TIMEOUT: Format<Interval> =

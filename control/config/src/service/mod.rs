@@ -4,6 +4,7 @@
 mod backend;
 pub(crate) mod balancing;
 mod claims;
+mod config;
 pub(crate) mod health;
 pub(crate) mod keys;
 mod listener;
@@ -11,6 +12,7 @@ mod syntax;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -22,6 +24,7 @@ use crate::units::Interval;
 
 pub use self::backend::{Backend, BackendTarget, BadBackendTarget, State};
 pub use self::claims::{PortClaims, addresses_overlap, unspecified};
+pub use self::config::{Failover, Forwarding, ServiceConfig};
 pub use self::listener::{Listener, Published, protocol_name};
 pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address, short_port};
 
@@ -68,7 +71,7 @@ keywords!(Mode { "vip" => Vip, "dnsrr" => Dnsrr });
 serialize_with!(Service, Service::to_json);
 
 impl Service {
-    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+    fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let name = fields.explicit(Keys::name);
         let network = fields.explicit(Keys::network);
         let mode = fields.get(Keys::mode);
@@ -155,10 +158,6 @@ impl Service {
     /// The service as an API body. Another host's service also has the key `host`, which only
     /// [`Service::from_stored`] accepts.
     pub fn to_json(&self) -> Value {
-        let mut json = Keys::to_json(self);
-        if let Some(host) = &self.host {
-            json["host"] = host.as_str().into();
-        }
-        json
+        ServiceConfig::from(Arc::new(self.clone())).to_json()
     }
 }

@@ -168,6 +168,28 @@ balance    = "local_first"
 affinity   = "client_ip 3h"
 idle       = { tcp = "12h", udp = "1m" }
 masquerade = true
+
+[[network]]
+name    = "rack"
+driver  = "bridge"
+parent  = "eth7"
+subnets = ["10.0.77.0/24"]
+gateway = "10.0.77.2"
+
+[[service]]
+name       = "direct"
+network    = "rack"
+vip        = "10.0.77.100"
+ports      = [80]
+forwarding = "direct"
+keepalived = "web"
+
+[[service]]
+name           = "clustered"
+network        = "rack"
+vip            = "10.0.77.101"
+ports          = [80]
+failover_hosts = ["host-a", "host-b"]
 "#;
 
 /// A key, and its JSON pointer in an example.

@@ -3,7 +3,7 @@
 use dataplane::wire::protocol;
 
 use super::*;
-use crate::service::{Backend, BackendTarget, Listener, Published, State};
+use crate::service::{Backend, BackendTarget, Listener, Published, ServiceConfig, State};
 use crate::units::Interval;
 
 fn service(extra: &str) -> String {
@@ -189,5 +189,34 @@ fn parses_balance_affinity_and_idle_timeouts() {
         [("balance", "\"random\""), ("affinity", "\"cookie\""), ("idle", "{ udp = \"1s\" }")]
     {
         assert!(parse(&self::service(&format!("{PORT_80}\n{key} = {value}"))).is_err(), "{key}");
+    }
+}
+
+#[test]
+fn keys_for_a_lan_are_stored_and_refuse_what_cannot_work() {
+    let on_lan = |network_keys: &str, keys: &str| {
+        service(&format!("vip = \"10.0.9.2\"\n{keys}"))
+            .replace("driver", &format!("gateway = \"10.0.9.3\"\n{network_keys}\ndriver"))
+    };
+    let parent = "parent = \"eth0\"";
+    let direct = "ports = [80]\nforwarding = \"direct\"";
+    for failover in ["keepalived = \"web\"", "failover_hosts = [\"a\", \"b\"]"] {
+        let toml = on_lan(parent, &format!("{direct}\n{failover}"));
+        let service = crate::Configuration::parse(&toml, "heddle.toml").unwrap().services.remove(0);
+        assert!(service.failover.is_some());
+        assert_eq!(ServiceConfig::from_stored(service.to_json()).unwrap(), *service);
+    }
+    for (network_keys, keys, cause) in [
+        (parent, format!("{direct}\nmasquerade = true"), "changes no address"),
+        (parent, format!("{direct}\nbackends = [{{ address = \"10.0.9.9:81\" }}]"), "no port"),
+        (parent, format!("{direct}\nbackends = [{{ address = \"10.0.8.9\" }}]"), "a router"),
+        ("bridge = \"br0\"", direct.to_owned(), "instead of `bridge`"),
+        (parent, "ports = [\"8080:80\"]".to_owned(), "which published ports need"),
+        ("", "ports = [\"8080:80\"]\nkeepalived = \"a\"".to_owned(), "with published ports"),
+        ("", format!("{direct}\nkeepalived = \"a\"\nfailover_hosts = \"b\""), "`failover_hosts`"),
+        ("parent = \"eth0\"\nipvlan = true", "ports = [80]".to_owned(), "without `ipvlan`"),
+    ] {
+        let report = parse(&on_lan(network_keys, &keys)).unwrap_err().to_string();
+        assert!(report.contains(cause), "{report}");
     }
 }

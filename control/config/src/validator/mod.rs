@@ -145,13 +145,17 @@ impl ObjectValidator {
     }
 
     /// Validates a service against the other objects, and adds it. Its backends need not exist yet.
-    pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
+    pub fn add_service_config(
+        &mut self,
+        service: &crate::ServiceConfig,
+    ) -> Result<(), Vec<Problem>> {
         let is_taken = self.services.contains(&service.name);
         let mut problems =
             Vec::from_iter(check_name("service", &service.name, is_taken, self.services.len()));
         problems.extend(self.published_port_conflict(service));
         if let Some(network) = self.referenced_network(&service.network, &mut problems) {
             problems.extend(service.conflicts(network));
+            problems.extend(service.lan_conflicts(network));
             problems.extend(self.ip_owners.conflicts(&vips(service), network, "vip", "service"));
         }
         problems_to_result(problems)?;
@@ -200,7 +204,7 @@ impl ObjectValidator {
             }
             Update::Service { old, new } => {
                 old.iter().for_each(|old| self.remove_service(old));
-                let result = new.as_ref().map_or(Ok(()), |new| self.add_service(new));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_service_config(new));
                 result.inspect_err(|_| old.iter().for_each(|old| self.insert_service(old)))
             }
         }

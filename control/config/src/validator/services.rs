@@ -5,7 +5,8 @@ use dataplane::wire::protocol;
 use super::problems::conflict;
 use crate::document::report::Problem;
 use crate::network::NetworkConfig;
-use crate::service::{Backend, Listener, Mode, Service};
+use crate::network::parent::ParentKind;
+use crate::service::{Backend, BackendTarget, Forwarding, Listener, Mode, Service, ServiceConfig};
 
 impl Service {
     /// Validates the service's ports, backends and VIPs against each other and against its network.
@@ -42,8 +43,13 @@ impl Service {
             problems.push(conflict("ports", port, expected));
         }
         let network_name = || format!("`{}`", network.name);
-        if network.is_on_lan() || network.isolated && !self.is_container_port() {
-            let expected = "a network without `parent` that is not `isolated`";
+        if network.isolated && !self.is_container_port() {
+            problems.push(conflict("network", network_name(), "a network that is not `isolated`"));
+        } else if network.is_on_lan() && self.is_published() {
+            let expected = "a network without `parent`, which published ports need";
+            problems.push(conflict("network", network_name(), expected));
+        } else if network.parent.as_ref().is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
+            let expected = "a network without `ipvlan`, which passes only its endpoints' addresses";
             problems.push(conflict("network", network_name(), expected));
         } else if self.mode == Mode::Vip && network.subnets.iter().all(|s| s.gateway.is_none()) {
             let expected = "a network with a gateway, which answers for virtual IP addresses";
@@ -92,5 +98,37 @@ impl Service {
         let target = targets.find(|target| target.port().is_some_and(|port| port > max_port))?;
         let expected = format!("a port of at most {max_port}, so that {count} ports end by 65535");
         Some(conflict("backends", target, expected))
+    }
+}
+
+impl ServiceConfig {
+    /// Validates the keys for a LAN against the service's network and backends.
+    pub(super) fn lan_conflicts(&self, network: &NetworkConfig) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let network_name = || format!("`{}`", network.name);
+        if let Some(key) = self.lan_key().filter(|_| network.overlay.is_some()) {
+            let expected = format!("a network that is no overlay, which `{key}` needs");
+            problems.push(conflict("network", network_name(), expected));
+        }
+        if self.forwarding != Forwarding::Direct {
+            return problems;
+        }
+        if network.bridge().is_some() {
+            let expected = "a network with a `parent` or a LAN port instead of `bridge`, which \
+                direct routing needs";
+            problems.push(conflict("network", network_name(), expected));
+        }
+        for backend in &self.backends {
+            let BackendTarget::Address(address, port) = backend.place else { continue };
+            let expected = if port.is_some_and(|port| self.ports.iter().any(|it| it.port != port)) {
+                "the service's own port: direct routing changes no port"
+            } else if network.subnet_of(address).is_none() {
+                "an address in the network's subnets: direct routing does not cross a router"
+            } else {
+                continue;
+            };
+            problems.push(conflict("backends", &backend.place, expected));
+        }
+        problems
     }
 }

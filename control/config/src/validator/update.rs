@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Peer, PortConfig, Remote, Service};
+use crate::{Peer, PortConfig, Remote, ServiceConfig};
 
 /// The creation, removal or replacement of one run-time object. At least one of `old` and `new` is
 /// set.
@@ -17,7 +17,7 @@ pub enum Update {
     /// An endpoint of another host.
     Remote { old: Option<Arc<Remote>>, new: Option<Arc<Remote>> },
     /// A service.
-    Service { old: Option<Arc<Service>>, new: Option<Arc<Service>> },
+    Service { old: Option<Arc<ServiceConfig>>, new: Option<Arc<ServiceConfig>> },
 }
 
 impl Update {

@@ -30,6 +30,16 @@ pub(super) enum GraceReason {
     Unconfirmed,
 }
 
+/// Whether a member can hold a VIP. A later variant has the stronger claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Presence {
+    /// It is dead, or has been suspect for [`SUSPICION_DELAY`].
+    Lost,
+    /// This process has neither heard from it nor given it up.
+    Unknown,
+    Alive,
+}
+
 /// The state of the other cluster members: their records, and their liveness and grace periods,
 /// each with its start time.
 #[derive(Debug, Default)]
@@ -50,6 +60,16 @@ impl RemoteHosts {
 
     pub(super) fn is_dead(&self, host: HostId) -> bool {
         matches!(self.liveness(host), Some((Liveness::Dead, _)))
+    }
+
+    pub(super) fn presence(&self, host: HostId, now: Instant) -> Presence {
+        let suspect_for = self.suspect_since.get(&host).map(|since| now - *since);
+        match (self.liveness(host), suspect_for) {
+            (Some((Liveness::Dead, _)), _) => Presence::Lost,
+            (_, Some(time)) if time >= SUSPICION_DELAY => Presence::Lost,
+            (Some((Liveness::Alive, _)), _) | (_, Some(_)) => Presence::Alive,
+            _ => Presence::Unknown,
+        }
     }
 
     /// Whether a host is dead, but its kernel may still forward offloaded flows.

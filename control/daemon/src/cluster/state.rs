@@ -15,7 +15,7 @@ use model::{Change, Inventory, Model};
 
 use super::catalog::Catalog;
 use super::convergence::ConvergenceProbes;
-use super::hosts::RemoteHosts;
+use super::hosts::{Presence, RemoteHosts};
 use super::local_records::{PublishedRecords, host_mac};
 use super::moves::VacatedAddresses;
 use super::swarm_node::SwarmNode;
@@ -118,6 +118,16 @@ impl ClusterState {
             }
         }
         values
+    }
+
+    /// The presence of the member with this name. One that has left the cluster is lost.
+    pub(crate) fn presence(&self, name: &str, now: Instant) -> Presence {
+        let members = &self.shared.view.members;
+        match members.iter().find(|(_, member)| member.name == name) {
+            Some((host, _)) => self.hosts.presence(*host, now),
+            None if members.is_empty() => Presence::Unknown,
+            None => Presence::Lost,
+        }
     }
 
     pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {

@@ -78,6 +78,7 @@ impl LocalState {
                 Some(ids) => inventory.with_ids(ids.clone()),
                 None => inventory,
             };
+            self.switch.restore_lan_state(&self.file.host.state);
             cluster.assign_address_blocks(&mut self.switch.inventory);
             let objects = self.objects.values().cloned().collect();
             match self.plan_or_skip(cluster, &self.file, objects, |_| true) {

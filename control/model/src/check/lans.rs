@@ -125,7 +125,7 @@ fn lan_backends(model: &Model, network: &Network) -> Vec<Warning> {
                 && model.endpoints.get(name).is_some_and(|port| port.addresses.is_empty())
             {
                 let problem = format!("its backend `{name}` is a LAN port, which has no address");
-                let fix = "list the endpoints that run the servers";
+                let fix = "list the addresses of the servers";
                 warnings.push(Warning::new("service", &service.spec.name, problem, fix));
             }
         }

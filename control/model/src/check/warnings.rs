@@ -182,16 +182,19 @@ fn is_known(model: &Model, segment: SegmentId, name: &str) -> bool {
         || model.networks.contains_key(name)
 }
 
-fn backend_warning(
-    model: &Model,
-    service: &Service,
-    target: &BackendTarget,
-) -> Option<&'static str> {
+fn backend_warning(model: &Model, service: &Service, target: &BackendTarget) -> Option<String> {
     let network = &model.networks.get(&service.spec.network)?.spec;
-    Some(match *target {
+    let external_path = model.external_path(service, target);
+    let warning = match *target {
         BackendTarget::Address(_, Some(0)) => "has port 0, and can never be reached",
         BackendTarget::Address(address, _) if service.vips.contains(&address) => {
             "is the service's own address, and can never be reached"
+        }
+        _ if external_path.is_some() => {
+            return match external_path?.err()? {
+                crate::NoPath::NoVip if !model.holds_vips(&service.spec.name) => None,
+                cause => Some(format!("cannot be reached: {cause}")),
+            };
         }
         BackendTarget::Address(address, _) if network.subnet_of(address).is_none() => {
             "is outside the network's subnets, and can never be reached"
@@ -199,5 +202,6 @@ fn backend_warning(
         _ if model.address_owner(service.segment, target).is_some() => return None,
         _ if !model.with_alias(service.segment, target).is_empty() => return None,
         _ => "is no endpoint of its network, and gets no connections yet",
-    })
+    };
+    Some(warning.to_owned())
 }

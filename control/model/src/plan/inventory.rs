@@ -141,7 +141,9 @@ impl Inventory {
     ) -> Result<Plan, Vec<PlanError>> {
         // Start with an empty model, and keep only the allocators' state.
         let Self { ids, ipam, vnis, drains, published_ports, .. } = self.clone();
-        let model = Model { avoided_peers: self.model.avoided_peers.clone(), ..Model::default() };
+        let avoided_peers = self.model.avoided_peers.clone();
+        let lan_state = self.model.lan_state.clone();
+        let model = Model { avoided_peers, lan_state, ..Model::default() };
         let link = link.clone();
         let mut next =
             Self { model, ids, ipam, vnis, drains, published_ports, link, ..Self::default() };

@@ -145,11 +145,11 @@ impl Planner<'_> {
     pub(super) fn plan_service(
         &mut self,
         origin: Origin,
-        spec: &Arc<config::Service>,
+        config: &Arc<config::ServiceConfig>,
         old: Option<&Arc<Service>>,
     ) -> Option<Arc<Service>> {
-        let network = self.next.model.networks.get(&spec.network)?;
-        let spec = &self.next.model.with_selected_backends(network.id, spec);
+        let network = self.next.model.networks.get(&config.network)?;
+        let spec = &self.next.model.with_selected_backends(network.id, &config.spec);
         let mut leased = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
         // VIPs are in the configured order, or else in the order of the subnets.
         let position = |net: &IpNet| spec.vips.iter().position(|vip| *vip == net.addr());
@@ -171,6 +171,7 @@ impl Planner<'_> {
         let spec = Arc::clone(spec);
         let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.next.model.insert_service(Arc::clone(&service));
+        self.next.model.service_configs.insert(config.name.clone(), Arc::clone(config));
         Some(service)
     }
 }

@@ -299,11 +299,13 @@ impl Planner<'_> {
     /// published ports are chosen without regard to the host's sockets.
     fn plan_service_step(
         &mut self,
-        old: Option<&Arc<config::Service>>,
-        new: Option<&Arc<config::Service>>,
+        old_config: Option<&Arc<config::ServiceConfig>>,
+        new_config: Option<&Arc<config::ServiceConfig>>,
     ) -> Option<()> {
+        let [old, new] = [old_config, new_config].map(|config| config.map(|config| &config.spec));
         let old_service =
             transpose_lookup(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
+        let old_keys = old.and_then(|spec| self.next.model.service_configs.remove(&spec.name));
         for spec in old_service.iter().map(|old_service| &old_service.spec).chain(new) {
             let network = self.old.networks.get(&spec.network)?;
             let other_services =
@@ -324,13 +326,16 @@ impl Planner<'_> {
             self.release_vips(old_service, new);
         }
         let new_service =
-            transpose_lookup(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
+            transpose_lookup(new_config.map(|spec| self.add_service(spec, old_service.as_ref())))?;
         if let Some(spec) = new.or(old) {
             let drains = &mut self.next.drains;
             self.plan.drains = service::update_drains(drains, &spec.name, new_service.as_deref());
         }
         self.plan.changes.extend(match (old_service, new_service) {
-            (Some(old), Some(new)) => (old != new).then_some(Change::ServiceChanged { old, new }),
+            (Some(old), Some(new)) => {
+                let is_changed = old != new || old_keys.as_ref() != new_config;
+                is_changed.then_some(Change::ServiceChanged { old, new })
+            }
             (old, new) => old.map(Change::ServiceRemoved).or(new.map(Change::ServiceAdded)),
         });
         Some(())
@@ -338,7 +343,7 @@ impl Planner<'_> {
 
     fn add_service(
         &mut self,
-        spec: &Arc<config::Service>,
+        spec: &Arc<config::ServiceConfig>,
         old: Option<&Arc<Service>>,
     ) -> Option<Arc<Service>> {
         for vip in spec.vips.iter().filter(|_| spec.host.is_some()) {

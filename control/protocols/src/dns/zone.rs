@@ -326,8 +326,11 @@ fn active_backends<'m>(
     let active_backends = backends
         .filter(|(_, eligibility, weight)| *eligibility == BackendEligibility::All && *weight > 0);
     active_backends.filter_map(move |(backend, _, weight)| {
-        let backend_socket =
-            |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
+        let backend_socket = |v4| {
+            let endpoint = model.backend(service.segment, &backend.place, (v4, port));
+            let external = || Some(model.external_backend(service, &backend.place, (v4, port))?.0);
+            endpoint.map(|(socket, _)| socket).or_else(external)
+        };
         let sockets: Vec<SocketAddr> =
             [true, false].into_iter().filter_map(backend_socket).collect();
         let first_socket = sockets.first()?;

@@ -84,6 +84,11 @@ pub(super) fn ipv6_source(frame: &[u8]) -> Option<Ipv6Addr> {
 /// A probe of duplicate address detection in a guest's name.
 pub fn probe(mac: MacAddr, target: Ipv6Addr) -> Vec<u8> {
     let header = [icmpv6::NEIGHBOR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
-    let group = Ipv6Addr::from_bits(SOLICITED_NODES | target.to_bits() & 0xff_ffff);
+    let group = solicited_nodes(target);
     icmpv6_frame(mac, Ipv6Addr::UNSPECIFIED, group, &mut [&header[..], &target.octets()].concat())
+}
+
+/// The multicast group of an address's solicitations (RFC 4291, 2.7.1).
+pub(crate) fn solicited_nodes(target: Ipv6Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(SOLICITED_NODES | target.to_bits() & 0xff_ffff)
 }

@@ -100,7 +100,7 @@ impl<'a> Datagram<'a> {
 }
 
 /// Completes the checksum of an ICMPv6 message, and puts it into a frame for a multicast group.
-pub(super) fn icmpv6_frame(
+pub(crate) fn icmpv6_frame(
     from: MacAddr,
     source: Ipv6Addr,
     group: Ipv6Addr,
@@ -120,7 +120,7 @@ pub fn rarp(mac: MacAddr) -> Vec<u8> {
     ethernet_frame(mac, MacAddr::BROADCAST, RARP, &request)
 }
 
-pub(super) fn ethernet_frame(
+pub(crate) fn ethernet_frame(
     from: MacAddr,
     to: MacAddr,
     ethertype: [u8; 2],

@@ -1,13 +1,13 @@
 //! Health checks of service backends: targets, results, and the channel that takes results to the
 //! control thread.
 //!
-//! The host stack probes local backends from the gateway address. Remote backends are probed by
-//! their own hosts.
+//! The host stack probes local and external backends from the gateway address. Remote backends are
+//! probed by their own hosts.
 
 mod rise_fall;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use config::Health;
@@ -29,6 +29,25 @@ pub struct Target {
     pub mac: MacAddr,
     /// The kind of check, its interval and its thresholds.
     pub rule: Health,
+}
+
+/// How the checks of an external backend leave, by the backend's address.
+pub type CheckPaths = BTreeMap<IpAddr, CheckPath>;
+
+/// The addresses by which the checks of an external backend leave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckPath {
+    /// The source address.
+    pub source: IpAddr,
+    /// The backend itself, or the router that has the [target's MAC address](Target::mac).
+    pub next_hop: IpAddr,
+}
+
+impl From<model::ExternalPath<'_>> for CheckPath {
+    fn from(path: model::ExternalPath<'_>) -> Self {
+        Self { source: path.source, next_hop: path.next_hop }
+    }
 }
 
 /// A backend's health, and the outcome of its latest check.

@@ -1,10 +1,11 @@
 //! The host stack's ingress filter: classifies a frame, and admits it only with complete headers
-//! and an on-link unicast source.
+//! and an on-link unicast source, or as the answer to a health check.
 
 use std::net::{IpAddr, SocketAddr};
 
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
+use pipelines::tables::conntrack::snat::SNAT_PORTS;
 use smoltcp::wire::{
     ArpPacket, EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet, Ipv6Packet,
 };
@@ -35,8 +36,13 @@ impl FrameInfo<'_> {
     }
 }
 
-/// Classifies a frame; `None` if the stack must not receive it.
-pub(super) fn classify<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<FrameInfo<'f>> {
+/// Classifies a frame; `None` if the stack must not receive it. `is_checked` tells the addresses
+/// beyond the router that get health checks.
+pub(super) fn classify<'f>(
+    config: &GatewayConfig,
+    frame: &'f [u8],
+    is_checked: impl Fn(IpAddr) -> bool,
+) -> Option<FrameInfo<'f>> {
     let ethernet = EthernetFrame::new_checked(frame).ok()?;
     let (class, addresses, payload) = match ethernet.ethertype() {
         EthernetProtocol::Arp => {
@@ -51,7 +57,11 @@ pub(super) fn classify<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<Fr
     if class == Class::Udp && info.socket_addresses().is_some_and(|[_, to]| to.port() == DNS_PORT) {
         info.class = Class::DnsQuery;
     }
-    let is_valid = addresses.is_none_or(|[source, _]| is_on_link(config, source));
+    let may_answer_check = info.class == Class::Icmp
+        || info.socket_addresses().is_some_and(|[_, to]| SNAT_PORTS.contains(&to.port()));
+    let is_valid = addresses.is_none_or(|[source, _]| {
+        is_on_link(config, source) || may_answer_check && is_checked(source)
+    });
     (ethernet.src_addr().is_unicast() && is_valid).then_some(info)
 }
 
@@ -86,7 +96,7 @@ fn classify_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
 }
 
 /// Whether `address` is a unicast address in one of the network's subnets, other than the gateway's
-/// own. The code that handles admitted frames relies on this check.
+/// own. The code that handles DNS relies on this check.
 fn is_on_link(config: &GatewayConfig, address: IpAddr) -> bool {
     let is_gateway = config.addresses.iter().any(|net| net.addr() == address);
     let is_broadcast = |net: &IpNet| {

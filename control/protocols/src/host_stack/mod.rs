@@ -64,6 +64,7 @@ use base::privileges::{SandboxProfile, confine};
 use model::Network;
 
 use crate::dns::gateway_channel::DnsClientEnd;
+use crate::health::CheckPaths;
 use crate::snooping::Outgoing;
 use control_messages::{ControlEventSenders, EventReceiver, event_channel};
 use phy::StackOutput;
@@ -289,7 +290,12 @@ impl Host {
 
     /// Sets a service's health checks in the network with this host stack port.
     pub fn watch(&self, port: PortId, watch: HealthWatch) {
-        self.send_command(Command::Watch(port, watch));
+        self.watch_by_paths(port, watch, CheckPaths::new());
+    }
+
+    /// Like [`Host::watch`], for a service with external backends.
+    pub fn watch_by_paths(&self, port: PortId, watch: HealthWatch, paths: CheckPaths) {
+        self.send_command(Command::Watch(port, watch, paths));
     }
 
     /// Sets the thread's scheduling policy, and returns the previous one; `None` while it is

@@ -127,7 +127,8 @@ impl Network {
         output: &mut StackOutput,
         now: Nanos,
     ) -> Result<(), Reason> {
-        let info = filter::classify(&self.config, frame).ok_or(drops::UNANSWERABLE)?;
+        let is_checked = |address| self.probes.is_external_target(address);
+        let info = filter::classify(&self.config, frame, is_checked).ok_or(drops::UNANSWERABLE)?;
         if !self.quotas.try_admit(info.class, sender, now) {
             return Err(drops::PUNT_LIMIT);
         }

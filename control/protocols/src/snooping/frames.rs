@@ -112,7 +112,7 @@ fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
     ethernet_frame(mac, ethernet::IPV4, &[&header, message])
 }
 
-fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
+pub(crate) fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let addresses = (source.octets(), group.octets());
     let pseudo_header = pseudo_v6(&addresses.0, &addresses.1, protocol::ICMPV6, length.into());

@@ -16,7 +16,7 @@
 //! Workers punt IGMP and MLD messages within a rate limit per port, and the host thread parses them
 //! and passes them to control. Group membership is not part of the model.
 
-mod frames;
+pub(crate) mod frames;
 mod network;
 mod port;
 #[cfg(test)]

@@ -6,7 +6,15 @@ use model::BackendEligibility::{All, Nothing, Old, Rest};
 use model::{Model, Service};
 use pipelines::tables::services::Backend;
 
-/// The backends for a service's `port` and IP version; only local ones if `is_local`.
+/// Which of a service's backends a listener or a published port uses.
+#[derive(Clone, Copy)]
+pub(super) struct Selection {
+    pub(super) is_v4: bool,
+    pub(super) has_remote: bool,
+    pub(super) has_external: bool,
+}
+
+/// The selected backends for a service's `port`. External ones count as local.
 ///
 /// A draining backend keeps its connections, and gets new ones only if no other backend takes any.
 /// The same holds for remote backends under local-first balancing. A removed backend that is
@@ -14,15 +22,18 @@ use pipelines::tables::services::Backend;
 pub(super) fn backends(
     model: &Model,
     service: &Service,
-    is_v4: bool,
     port: u16,
-    is_local: bool,
+    Selection { is_v4, has_remote, has_external }: Selection,
 ) -> Vec<Backend> {
     let resolve = |target, weight| {
+        if let Some((address, next_hop)) = model.external_backend(service, target, (is_v4, port)) {
+            let backend = Backend { socket: address.into(), station: next_hop, weight };
+            return has_external.then_some((backend, true));
+        }
         let (address, owner) = model.backend(service.segment, target, (is_v4, port))?;
         let backend = Backend { socket: address.into(), station: owner.mac, weight };
         let is_on_this_host = owner.endpoint.is_some();
-        (is_on_this_host || !is_local).then_some((backend, is_on_this_host))
+        (is_on_this_host || has_remote).then_some((backend, is_on_this_host))
     };
     let candidates =
         model.weighted_backends(service).filter_map(|(backend, eligibility, weight)| {

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use config::BalancingPolicy;
-use config::service::BackendTarget;
+use config::service::{BackendTarget, Forwarding};
 use config::units::Interval;
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
@@ -19,9 +19,9 @@ use pipelines::tables::published::{Frontend, Published};
 use pipelines::tables::services::{Balance, Listener, Service, Services, Settings};
 use pipelines::tables::{Identity, Tables};
 
-use super::backends::backends;
+use super::backends::{Selection, backends};
 use super::host::address_slot;
-use super::{overlay, to_seconds};
+use super::{lan, overlay, to_seconds};
 use crate::adjacency::PeerPaths;
 use crate::shared_ports::{SharedPorts, udp_sharers};
 
@@ -201,7 +201,8 @@ pub(super) fn put_services<'m>(
     if all_services().next().is_none() && old_table.is_none() {
         return;
     }
-    let vips = all_services().flat_map(|service| service.vips.iter().copied());
+    let held_services = all_services().filter(|service| model.holds_vips(&service.spec.name));
+    let vips = held_services.flat_map(|service| service.vips.iter().copied());
     add_vips_to_gateway(tables, network, vips);
     let had_services = old_table.is_some();
     let old_table = old_table.unwrap_or_default();
@@ -211,14 +212,16 @@ pub(super) fn put_services<'m>(
     let shared_ports = LazyCell::new(|| SharedPorts::of(model));
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
-                   (is_v4, first_port, is_local),
+                   (first_port, selection),
                    is_open: bool,
                    previous: PreviousService| {
         if let Some(previous) = previous.filter(|_| !may_differ(service)) {
             return Arc::clone(previous);
         }
         let backends =
-            if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
+            if is_open { backends(model, service, port.port, selection) } else { Vec::new() };
+        let config = model.service_config(&service.spec.name);
+        let is_direct = config.is_some_and(|config| config.forwarding == Forwarding::Direct);
         let mut settings = lb_settings(&service.spec.sharing, port.protocol);
         settings.masquerade |= is_published_udp(port)
             && (needs_on_link_client(model, network, service, port) || shared_ports.contains(port));
@@ -226,12 +229,15 @@ pub(super) fn put_services<'m>(
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
         let others = || siblings.iter().map(|other| &**other);
-        let previous =
-            previous.filter(|previous| previous.has_definition(&backends, settings, &ports));
+        let previous = previous.filter(|previous| {
+            previous.has_definition(&backends, settings, &ports)
+                && previous.routes_directly() == is_direct
+        });
         let compiled = match previous.filter(|previous| previous.shares_maglev(others())) {
             Some(previous) => Arc::clone(previous),
             None => {
-                Arc::new(Service::sharing_maglev(others(), backends, settings).for_ports(&ports))
+                let service = Service::sharing_maglev(others(), backends, settings);
+                Arc::new(service.for_ports(&ports).with_direct_routing(is_direct))
             }
         };
         siblings.push(Arc::clone(&compiled));
@@ -250,7 +256,9 @@ pub(super) fn put_services<'m>(
             let listener = Listener { protocol: port.protocol, socket };
             let previous = old_table.find(listener);
             let is_open = next_version(service).is_none_or(|next| still_listens(next, vip, port));
-            (listener, compile(service, port, (vip.is_ipv4(), port.port, false), is_open, previous))
+            let selection =
+                Selection { is_v4: vip.is_ipv4(), has_remote: true, has_external: true };
+            (listener, compile(service, port, (port.port, selection), is_open, previous))
         })
     });
     let published = ports().flat_map(|(service, port)| {
@@ -262,7 +270,11 @@ pub(super) fn put_services<'m>(
         let old_table = &old_table;
         base_frontends(port).map(move |frontend| {
             let old_service = old_table.published(frontend);
-            let scope = (frontend.is_v4, frontend.port, is_local);
+            // On a named bridge, an external backend's replies would go to the kernel.
+            let has_external = network.spec.bridge().is_none();
+            let selection =
+                Selection { is_v4: frontend.is_v4, has_remote: !is_local, has_external };
+            let scope = (frontend.port, selection);
             (frontend, compile(service, port, scope, is_retained, old_service))
         })
     });
@@ -276,6 +288,7 @@ pub(super) fn put_services<'m>(
     let services = Services::new(listeners, published)
         .with_frontends(frontends)
         .succeeding(&old_table)
+        .with_lan(lan::compile(model, network), &old_table)
         .with_health_checks(all_services().any(|service| service.spec.health.is_some()));
     let has_services = all_services().next().is_some();
     if had_services == has_services && old_table.is_same(&services) {

@@ -98,6 +98,16 @@ impl Plane {
         self.host_stack.watch(host, watch);
     }
 
+    /// Like [`Self::set_health_checks`], for a service with external backends.
+    pub(crate) fn set_health_checks_by_paths(
+        &self,
+        host: PortId,
+        watch: HealthWatch,
+        paths: protocols::health::CheckPaths,
+    ) {
+        self.host_stack.watch_by_paths(host, watch, paths);
+    }
+
     /// The host stack's counters for a network.
     pub fn host_counters(&self, network: &Network) -> Option<&Arc<Counters>> {
         self.host_stack.counters(network.host)

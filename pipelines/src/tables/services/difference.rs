@@ -22,6 +22,9 @@ impl Services {
             .iter()
             .filter(|pair| other.frontends.binary_search(pair).is_err())
             .for_each(|(listener, _)| visit(listener.socket.address));
+        if let Some((lan, other)) = self.lan().zip(other.lan()) {
+            lan.changed_addresses(other).for_each(visit);
+        }
     }
 }
 
@@ -33,7 +36,8 @@ impl Service {
         visit: &mut impl FnMut(Address),
     ) {
         let frontend_config = |service: &Self| {
-            (service.settings, service.first, service.extra_ports, service.backends.is_empty())
+            let ports = (service.first, service.extra_ports);
+            (service.settings, ports, service.routes_directly, service.backends.is_empty())
         };
         let other = other.filter(|other| frontend_config(other) == frontend_config(self));
         let socket_and_mac = |backend: &Backend| (backend.socket, backend.station);

@@ -19,7 +19,9 @@ use super::super::neighbor_hint::neighbor_hint;
 use super::super::phy::StackOutput;
 use super::{IpStack, Network, to_smoltcp_time};
 use crate::deadlines::Deadlines;
-use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
+use crate::health::{
+    CheckFailure, CheckPath, CheckPaths, CheckResult, CheckResults, RiseFall, Target,
+};
 use crate::host_stack::quota::HOST_STACK_LIMIT;
 
 /// The maximum number of concurrent health probes; further probes wait. The same limit applies
@@ -50,6 +52,8 @@ pub(in crate::host_stack) struct Probes {
     backends: BTreeMap<u32, CheckedBackend>,
     /// The time of each backend's next check.
     timers: Deadlines<u32>,
+    /// The paths to external backends, by service.
+    paths: BTreeMap<String, CheckPaths>,
     open_probes: Vec<Probe>,
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
@@ -107,7 +111,11 @@ impl Network {
         let load = PuntLoad::from_counters(&self.counters);
         let due_backends = probes.take_due_backends(time, &self.config.addresses);
         let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
-            let target = &probes.backends.get(backend)?.target;
+            let backend = probes.backends.get(backend)?;
+            let target = &backend.target;
+            if let Some(path) = probes.path_to(backend) {
+                return neighbor_hint((target.mac, path.next_hop), (self.config.mac, *local));
+            }
             // A UDP backend need not reply, so it must at least answer ARP or ND: do not prime the
             // neighbour cache for it.
             let mac = (target.rule.check != Check::Udp).then_some(target.mac);
@@ -130,9 +138,16 @@ impl Network {
 }
 
 impl Probes {
-    pub(in crate::host_stack) fn set_checks(&mut self, watch: HealthWatch, now: Duration) {
+    pub(in crate::host_stack) fn set_checks(
+        &mut self,
+        watch: HealthWatch,
+        paths: CheckPaths,
+        now: Duration,
+    ) {
         let HealthWatch { service, targets, findings: results } = watch;
         self.results = results;
+        self.paths.insert(service.clone(), paths);
+        self.paths.retain(|_, paths| !paths.is_empty());
         let is_unlisted = |_: &u32, backend: &mut CheckedBackend| {
             backend.service == service
                 && targets.iter().all(|(target, _)| *target != backend.target)
@@ -157,6 +172,15 @@ impl Probes {
         }
     }
 
+    /// Whether an external backend with this address is checked.
+    pub(super) fn is_external_target(&self, address: IpAddr) -> bool {
+        self.paths.values().any(|paths| paths.contains_key(&address))
+    }
+
+    fn path_to(&self, backend: &CheckedBackend) -> Option<CheckPath> {
+        self.paths.get(&backend.service)?.get(&backend.target.at.ip()).copied()
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let next_check = self.timers.earliest().filter(|_| self.free_slots() > 0);
         self.open_probes.iter().map(|probe| probe.deadline).chain(next_check).min()
@@ -172,7 +196,7 @@ impl Probes {
             .saturating_sub(self.open_probes.iter().filter(|probe| !probe.has_result).count())
     }
 
-    /// Dequeues the backends whose check is due, each with the gateway address in its subnet.
+    /// Dequeues the backends whose check is due, each with the source address of its probe.
     fn take_due_backends(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
         let mut due_backends = Vec::new();
         let free_slots = self.free_slots();
@@ -184,7 +208,9 @@ impl Probes {
             self.timers.set(number, Some(backend.state.due()));
             let address = backend.target.at.ip();
             let gateway_ip = local.iter().find(|net| net.contains(&address)).map(IpNet::addr);
-            due_backends.extend(gateway_ip.map(|local| (number, local)));
+            let path = self.backends.get(&number).and_then(|backend| self.path_to(backend));
+            let source = path.map(|path| path.source).or(gateway_ip);
+            due_backends.extend(source.map(|source| (number, source)));
         }
         due_backends
     }
@@ -202,7 +228,16 @@ impl Probes {
         // ended.
         self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
         let port = SNAT_PORTS.start() + self.source_port_offset;
-        let Some(CheckedBackend { target, .. }) = self.backends.get(&number) else { return };
+        let Some(backend @ CheckedBackend { target, .. }) = self.backends.get(&number) else {
+            return;
+        };
+        if let Some(path) = self.path_to(backend).filter(|path| path.next_hop != target.at.ip()) {
+            // A network has one router of each IP version, for which the table has room.
+            let _ = match path.next_hop {
+                IpAddr::V4(router) => interface.routes_mut().add_default_ipv4_route(router),
+                IpAddr::V6(router) => interface.routes_mut().add_default_ipv6_route(router),
+            };
+        }
         let to = (IpAddress::from(target.at.ip()), target.at.port());
         let from = IpListenEndpoint { addr: Some(local.into()), port };
         let (socket, icmp_errors) = if target.rule.check == Check::Udp {
@@ -211,7 +246,7 @@ impl Probes {
         } else {
             let new_buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
             let mut socket = tcp::Socket::new(new_buffer(512), new_buffer(2048));
-            // This cannot fail: the target is on-link and the source port is unused.
+            // This cannot fail: the target is a unicast address, and the source port is unused.
             let result = socket.connect(interface.context(), to, from);
             debug_assert!(result.is_ok(), "{result:?}");
             (sockets.add(socket), None)

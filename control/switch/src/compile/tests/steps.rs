@@ -120,7 +120,7 @@ fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Update {
             Update::Remote { old: old.map(parse), new: new.map(parse) }
         }
         Kind::Service => {
-            let parse = |body: Value| Arc::new(config::Service::from_stored(body).unwrap());
+            let parse = |body: Value| Arc::new(config::ServiceConfig::from_stored(body).unwrap());
             Update::Service { old: old.map(parse), new: new.map(parse) }
         }
     }

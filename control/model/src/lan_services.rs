@@ -1,0 +1,219 @@
+//! Services on a LAN: their external backends, and which of their VIPs this host holds.
+//!
+//! An *external backend* is an address that no endpoint has, in a network that can have other
+//! hosts. What is [observed](LanState) about them is local, so it is no part of a specification.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use config::service::{BackendTarget, Mode};
+use config::{ServiceConfig, Subnet};
+use dataplane::ids::MacAddr;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::{Change, Inventory, Model, Network, Plan, Service};
+
+/// What this host has observed for its services on LANs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LanState {
+    /// The resolved next hops of external backends, by network and address.
+    pub next_hops: BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>>,
+    /// The services with failover whose VIPs this host holds.
+    pub held_services: BTreeSet<String>,
+}
+
+/// A next hop that has answered ARP or neighbour discovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ResolvedHop {
+    /// Its MAC address in the last answer.
+    pub mac: [u8; 6],
+    /// Whether it has stopped answering.
+    pub is_silent: bool,
+}
+
+impl ResolvedHop {
+    /// A next hop that has just answered.
+    pub const fn at(mac: MacAddr) -> Self {
+        Self { mac: mac.0, is_silent: false }
+    }
+}
+
+/// The path to an external backend.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct ExternalPath<'m> {
+    /// The backend's address.
+    pub address: IpAddr,
+    /// The backend itself, or the LAN's router.
+    pub next_hop: IpAddr,
+    /// The subnet of the next hop.
+    pub subnet: &'m Subnet,
+    /// The source address of solicitations and health checks.
+    pub source: IpAddr,
+    /// `None` until the next hop has answered.
+    pub resolved: Option<ResolvedHop>,
+}
+
+impl ExternalPath<'_> {
+    /// The next hop's MAC address, once it is resolved.
+    pub fn mac(&self) -> Option<MacAddr> {
+        self.resolved.map(|hop| MacAddr(hop.mac))
+    }
+}
+
+/// Why an external backend has no path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+#[non_exhaustive]
+pub enum NoPath {
+    #[error("it is outside the network's subnets, and `reserved` has no `{0}`")]
+    NoRouter(&'static str),
+    #[error("the network has no gateway address in the subnet that leads to it")]
+    NoGateway,
+    #[error("it is not the address of another host")]
+    NotAHost,
+    #[error("on a named bridge, it needs a `vip` of its IP version that this host holds")]
+    NoVip,
+}
+
+impl Model {
+    /// All keys of a service.
+    pub fn service_config(&self, service: &str) -> Option<&Arc<ServiceConfig>> {
+        self.service_configs.get(service)
+    }
+
+    /// The services whose VIPs can move between hosts.
+    pub fn failover_services(&self) -> impl Iterator<Item = &Arc<ServiceConfig>> {
+        let networks = self.networks.values().filter(|network| network.spec.overlay.is_none());
+        let services = networks.flat_map(|network| self.services_of(network.id));
+        let configs = services.filter_map(|service| self.service_config(&service.spec.name));
+        configs.filter(|config| config.failover.is_some())
+    }
+
+    /// What this host has observed for its services on LANs.
+    pub fn lan_state(&self) -> &LanState {
+        &self.lan_state
+    }
+
+    /// Whether a network can have hosts that are not endpoints.
+    pub fn can_have_lan(&self, network: &Network) -> bool {
+        network.spec.parent.is_some() || !self.has_only_known_macs(network)
+    }
+
+    /// Whether this host answers for a service's VIPs. Without failover it always does.
+    pub fn holds_vips(&self, service: &str) -> bool {
+        self.service_config(service).is_none_or(|config| config.failover.is_none())
+            || self.lan_state.held_services.contains(service)
+    }
+
+    /// The path to a backend, or why it has none. `None` if the backend is not external.
+    pub fn external_path(
+        &self,
+        service: &Service,
+        backend: &BackendTarget,
+    ) -> Option<Result<ExternalPath<'_>, NoPath>> {
+        let BackendTarget::Address(address, _) = *backend else { return None };
+        let network = self.networks.get(&service.spec.network)?;
+        // The kernel translates a container's port itself, and only to an endpoint.
+        let is_external = self.can_have_lan(network)
+            && !service.spec.is_container_port()
+            && self.address_owner(service.segment, backend).is_none();
+        is_external.then(|| self.path_to(network, service, address))
+    }
+
+    /// The paths to a service's external backends, including removed ones that drain.
+    pub fn external_paths<'m>(
+        &'m self,
+        service: &'m Service,
+    ) -> impl Iterator<Item = ExternalPath<'m>> {
+        service.targets().filter_map(|target| self.external_path(service, target)?.ok())
+    }
+
+    /// The socket address of a resolved external backend, for the service's `port` and one IP
+    /// version, and the MAC address of its next hop.
+    pub fn external_backend(
+        &self,
+        service: &Service,
+        backend: &BackendTarget,
+        (is_ipv4, port): (bool, u16),
+    ) -> Option<(SocketAddr, MacAddr)> {
+        let BackendTarget::Address(address, own_port) = *backend else { return None };
+        let path = self.external_path(service, backend)?.ok()?;
+        let socket = (address, own_port.unwrap_or(port)).into();
+        Some((socket, path.mac()?)).filter(|_| address.is_ipv4() == is_ipv4)
+    }
+
+    fn path_to<'m>(
+        &self,
+        network: &'m Network,
+        service: &Service,
+        address: IpAddr,
+    ) -> Result<ExternalPath<'m>, NoPath> {
+        let spec = &network.spec;
+        let is_same_version = |other: &IpAddr| other.is_ipv4() == address.is_ipv4();
+        let next_hop = match spec.subnet_of(address) {
+            _ if !pipelines::packet::address::is_routable(address) => return Err(NoPath::NotAHost),
+            Some(_) => address,
+            None => {
+                let is_router = |name: &str| matches!(name, "router" | "router6");
+                let routers = spec.reserved.iter().filter(|entry| is_router(&entry.name));
+                let router = routers.map(|entry| entry.address).find(is_same_version);
+                let name = if address.is_ipv4() { "router" } else { "router6" };
+                router.ok_or(NoPath::NoRouter(name))?
+            }
+        };
+        let subnet = spec.subnet_of(next_hop).ok_or(NoPath::NoGateway)?;
+        let gateway = subnet.gateway.ok_or(NoPath::NoGateway)?;
+        if !subnet.is_host(next_hop) || next_hop == gateway || service.vips.contains(&address) {
+            return Err(NoPath::NotAHost);
+        }
+        // On a named bridge, the answers to the gateway's address would go to the kernel.
+        let source = if spec.bridge().is_some() {
+            let is_held = service.spec.mode == Mode::Vip && self.holds_vips(&service.spec.name);
+            let vips = service.vips.iter().copied().filter(is_same_version);
+            let vip = vips.min_by_key(|vip| !subnet.prefix.contains(vip));
+            vip.filter(|_| is_held).ok_or(NoPath::NoVip)?
+        } else {
+            gateway
+        };
+        let next_hops = self.lan_state.next_hops.get(&spec.name);
+        let resolved = next_hops.and_then(|hops| hops.get(&next_hop)).copied();
+        Ok(ExternalPath { address, next_hop, subnet, source, resolved })
+    }
+}
+
+impl Network {
+    /// The MAC address at which the hosts of a LAN reach the network's VIPs. The kernel takes the
+    /// gateway's frames on a named bridge, so there it is another one.
+    pub fn vip_mac(&self) -> MacAddr {
+        match self.spec.bridge() {
+            Some(_) => config::derive_mac([], &format!("VIPs of {}", self.gateway_mac), 0),
+            None => self.gateway_mac,
+        }
+    }
+}
+
+impl Inventory {
+    /// Plans a change of what is observed for the services on LANs; `None` if it is unchanged.
+    pub fn observe_lans(&self, state: LanState) -> Option<Plan> {
+        if *self.model.lan_state == state {
+            return None;
+        }
+        let mut next = self.clone();
+        next.model.lan_state = Arc::new(state);
+        let is_affected = |service: &&Arc<Service>| {
+            let [old, new] = [&self.model, &next.model].map(|model| {
+                let hops = model.external_paths(service).map(|path| path.resolved);
+                (model.holds_vips(&service.spec.name), Vec::from_iter(hops))
+            });
+            old != new
+        };
+        let services = self.model.services.values().filter(is_affected);
+        let changes = services.map(Change::service_recompiled).collect();
+        Some(Plan { next, changes, ..Plan::default() })
+    }
+}

@@ -1,0 +1,255 @@
+//! Services on a LAN: resolves the next hops of external backends, and announces VIPs.
+//!
+//! What is observed is stored, so that a new process forwards existing connections at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use dataplane::ids::PortId;
+use dataplane::pipeline::Egress;
+use model::{LanState, Model, Network, ResolvedHop};
+use pipelines::nat::published::RELAY_MAC;
+use pipelines::tables::{Features, Role, Tables};
+use protocols::lan_neighbors::{
+    Announcements, REPORT_INTERVAL, Solicitations, announcement, listener_report,
+};
+use protocols::snooping::Outgoing;
+
+use crate::plane::{Port, Ports};
+use crate::{Switch, SwitchError};
+
+/// The [`LanState`] as JSON, in format 1.
+const FILE_NAME: &str = "lans-1.json";
+
+#[derive(Debug, Default)]
+pub(crate) struct LanServices {
+    /// By the network's name.
+    networks: BTreeMap<String, LanTimers>,
+    state_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, Default)]
+struct LanTimers {
+    /// The ports to the LAN that have a carrier. A change restarts all timers.
+    cards: Vec<PortId>,
+    next_hops: BTreeMap<IpAddr, Solicitations>,
+    held_vips: BTreeMap<IpAddr, Announcements>,
+    /// When the MLD report for each address of the gateway was last sent.
+    reports: BTreeMap<Ipv6Addr, Instant>,
+}
+
+impl LanServices {
+    /// Whether an announcement or an answer is due within a second.
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.networks.values().any(|timers| {
+            timers.held_vips.values().any(Announcements::is_pending)
+                || timers.next_hops.values().any(Solicitations::is_first_pending)
+        })
+    }
+}
+
+impl Switch {
+    /// Restores what an earlier process has observed. Call it before the first plan. Only a hot
+    /// restart keeps the VIPs that were held.
+    pub fn restore_lan_state(&mut self, state_dir: &Path) {
+        self.lan_services.state_dir = Some(state_dir.to_owned());
+        let Ok(bytes) = fs::read(state_dir.join(FILE_NAME)) else { return };
+        let mut state: LanState = serde_json::from_slice(&bytes)
+            .inspect_err(|error| tracing::warn!(%error, "cannot read {FILE_NAME}"))
+            .unwrap_or_default();
+        if !self.plane.is_taking_over() {
+            state.held_services.clear();
+        }
+        if let Some(plan) = self.inventory.observe_lans(state) {
+            self.inventory = plan.next;
+        }
+    }
+
+    /// Sets the services with failover whose VIPs this host holds, and sends the solicitations and
+    /// announcements that are due. Call it whenever [`Switch::reconcile_devices`] is called.
+    pub fn maintain_lans(&mut self, held_services: BTreeSet<String>) -> Result<(), SwitchError> {
+        let mut state = self.inventory.model().lan_state().clone();
+        for service in held_services.symmetric_difference(&state.held_services) {
+            match held_services.contains(service) {
+                true => tracing::info!(service, "this host holds the virtual IP addresses"),
+                false => tracing::info!(service, "this host has given up the virtual IP addresses"),
+            }
+        }
+        state.held_services = held_services;
+        let now = Instant::now();
+        state.next_hops = self.take_next_hops(now);
+        let plan = self.inventory.observe_lans(state);
+        let has_changed = plan.is_some();
+        self.apply_plan_if_any(plan)?;
+        self.send_lan_frames(now);
+        // Last, so that a slow disk does not delay a takeover.
+        if has_changed {
+            self.store_lan_state();
+        }
+        Ok(())
+    }
+
+    /// The resolved next hops, after the answers that workers have recorded.
+    fn take_next_hops(&mut self, now: Instant) -> BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>> {
+        let model = self.inventory.model();
+        let tables = self.plane.tables();
+        let mut networks = BTreeMap::new();
+        for network in networks_with_lan(model, &tables) {
+            let name = &network.spec.name;
+            let timers = self.lan_services.networks.entry(name.clone()).or_default();
+            let paths = model.services_of(network.id).flat_map(|it| model.external_paths(it));
+            let mut hops: BTreeMap<_, _> =
+                paths.filter_map(|path| Some((path.next_hop, path.resolved?))).collect();
+            for (address, mac) in tables.lan(network.id).into_iter().flat_map(|it| it.take_heard())
+            {
+                let address = IpAddr::from(address);
+                hops.insert(address, ResolvedHop::at(mac));
+                timers.next_hops.entry(address).and_modify(|timer| timer.on_answer(now));
+            }
+            for (address, hop) in &mut hops {
+                let is_silent = timers.next_hops.get(address).is_some_and(Solicitations::is_silent);
+                if is_silent && !std::mem::replace(&mut hop.is_silent, true) {
+                    tracing::warn!(network = name, %address, "a next hop of backends does not answer");
+                }
+            }
+            if !hops.is_empty() {
+                networks.insert(name.clone(), hops);
+            }
+        }
+        networks
+    }
+
+    fn send_lan_frames(&mut self, now: Instant) {
+        let model = self.inventory.model();
+        let tables = self.plane.tables();
+        let mut old_timers = std::mem::take(&mut self.lan_services.networks);
+        let mut frames = Vec::new();
+        for network in networks_with_lan(model, &tables) {
+            let cards = cards_of(network, &tables, &self.ports);
+            let timers = old_timers.remove(&network.spec.name).filter(|old| old.cards == cards);
+            let mut timers = timers.unwrap_or_else(|| LanTimers { cards, ..LanTimers::default() });
+            if !timers.cards.is_empty() {
+                timers.report(network, &tables, now, &mut frames);
+                timers.solicit(model, network, now, &mut frames);
+                timers.announce(model, network, &tables, now, &mut frames);
+            }
+            self.lan_services.networks.insert(network.spec.name.clone(), timers);
+        }
+        self.plane.send_from_host_stack(frames);
+    }
+
+    fn store_lan_state(&self) {
+        let Some(directory) = self.lan_services.state_dir.as_deref() else { return };
+        let text = serde_json::to_string(self.inventory.model().lan_state()).unwrap_or_default();
+        if let Err(error) = base::files::write_private(directory, FILE_NAME, &text) {
+            tracing::warn!(%error, "cannot write {FILE_NAME}");
+        }
+    }
+}
+
+impl LanTimers {
+    fn report(
+        &mut self,
+        network: &Network,
+        tables: &Tables,
+        now: Instant,
+        frames: &mut Vec<Outgoing>,
+    ) {
+        self.reports.retain(|_, sent| now < *sent + REPORT_INTERVAL);
+        let gateway = tables.segment(network.id).and_then(|row| row.gateway.as_deref());
+        let addresses = gateway.into_iter().flat_map(|gateway| &gateway.v6);
+        for &address in addresses.filter(|address| !address.is_unicast_link_local()) {
+            self.reports.entry(address).or_insert_with(|| {
+                let frame = listener_report(network.vip_mac(), address);
+                frames.extend(copies(network, &self.cards, &frame));
+                now
+            });
+        }
+    }
+
+    fn solicit(
+        &mut self,
+        model: &Model,
+        network: &Network,
+        now: Instant,
+        frames: &mut Vec<Outgoing>,
+    ) {
+        let paths = model.services_of(network.id).flat_map(|service| model.external_paths(service));
+        let paths: BTreeMap<_, _> = paths.map(|path| (path.next_hop, path)).collect();
+        self.next_hops.retain(|address, _| paths.contains_key(address));
+        for (address, path) in paths {
+            let timer = self.next_hops.entry(address).or_insert(Solicitations::starting_at(now));
+            if let Some(frame) =
+                timer.poll((network.vip_mac(), path.source), (address, path.mac()), now)
+            {
+                frames.extend(copies(network, &self.cards, &frame));
+            }
+        }
+    }
+
+    fn announce(
+        &mut self,
+        model: &Model,
+        network: &Network,
+        tables: &Tables,
+        now: Instant,
+        frames: &mut Vec<Outgoing>,
+    ) {
+        let old_vips = std::mem::take(&mut self.held_vips);
+        for service in model.services_of(network.id) {
+            let name = &service.spec.name;
+            let has_failover = model.service_config(name).is_some_and(|it| it.failover.is_some());
+            for &vip in service.vips.iter().filter(|_| model.holds_vips(name)) {
+                let mut timer = old_vips.get(&vip).copied().unwrap_or_default();
+                if timer.poll(has_failover, now) {
+                    let frame = announcement(network.vip_mac(), vip);
+                    frames.extend(copies(network, &self.cards, &frame));
+                    if has_failover {
+                        frames.extend(local_announcements(network, tables, vip));
+                    }
+                }
+                self.held_vips.insert(vip, timer);
+            }
+        }
+    }
+}
+
+/// The announcements for this host's endpoints and kernel, which have used another host's VIP.
+fn local_announcements(network: &Network, tables: &Tables, vip: IpAddr) -> Vec<Outgoing> {
+    let frame_for = |port: PortId| {
+        let row = tables.port(port);
+        let mac = if row.bars.is_host_port() { RELAY_MAC } else { network.gateway_mac };
+        let is_local = matches!(row.role, Role::Endpoint(_)) && !row.bars.has(Features::CARD);
+        is_local.then(|| copies(network, &[port], &announcement(mac, vip)))
+    };
+    members(network, tables).filter_map(frame_for).flatten().collect()
+}
+
+fn copies(network: &Network, ports: &[PortId], frame: &[u8]) -> Vec<Outgoing> {
+    let copy_for = |&port| {
+        let to = Some(Egress { port, segment: network.id });
+        Outgoing { host: network.host, to, frame: frame.into() }
+    };
+    ports.iter().map(copy_for).collect()
+}
+
+fn networks_with_lan<'m>(model: &'m Model, tables: &Tables) -> impl Iterator<Item = &'m Network> {
+    model.networks.values().map(|network| &**network).filter(|it| tables.lan(it.id).is_some())
+}
+
+fn cards_of(network: &Network, tables: &Tables, ports: &Ports) -> Vec<PortId> {
+    let is_open_card = |port: &PortId| {
+        let features = tables.port(*port).bars;
+        features.has(Features::CARD)
+            && !features.has(Features::BLOCKED)
+            && (features.is_host_port() || ports.port(*port).is_some_and(Port::has_carrier))
+    };
+    members(network, tables).filter(is_open_card).collect()
+}
+
+fn members(network: &Network, tables: &Tables) -> impl Iterator<Item = PortId> {
+    tables.segment(network.id).into_iter().flat_map(|row| row.members.iter().copied())
+}

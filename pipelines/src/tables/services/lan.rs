@@ -1,0 +1,124 @@
+//! The LAN side of a network's services: the external backends, and the VIPs that another host
+//! holds.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dataplane::ids::MacAddr;
+
+use crate::packet::address::Address;
+use crate::tables::routes::Subnet;
+
+/// What the services of a network need if it can have hosts that are not endpoints. All lists are
+/// sorted.
+#[derive(Debug, Clone, Default)]
+pub struct Lan {
+    backends: Vec<ExternalBackend>,
+    /// The VIPs that this host does not hold.
+    standby_vips: Vec<Address>,
+    /// The MAC address of the VIPs on a named bridge, whose kernel takes the gateway's frames.
+    bridge_mac: Option<MacAddr>,
+    /// The addresses that the control plane resolves.
+    next_hops: Vec<Address>,
+    /// For each next hop, the MAC address of its latest ARP or ND message, or zero. Workers store
+    /// it, and the control thread takes it. No other memory depends on these words.
+    heard_macs: Arc<[AtomicU64]>,
+}
+
+/// A backend that is not an endpoint: a machine on the LAN, or behind its router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExternalBackend {
+    pub(crate) address: Address,
+    /// The MAC address of the machine, or of the router.
+    pub(crate) next_hop: MacAddr,
+    /// The subnet of that next hop, with the gateway's address in it.
+    pub(crate) subnet: Subnet,
+}
+
+impl ExternalBackend {
+    /// A backend at `address`, reached through `next_hop` in `subnet`.
+    pub const fn new(address: Address, next_hop: MacAddr, subnet: Subnet) -> Self {
+        Self { address, next_hop, subnet }
+    }
+}
+
+impl Lan {
+    /// Builds the table. The lists may be unsorted, and may have duplicates.
+    pub fn new(
+        mut backends: Vec<ExternalBackend>,
+        mut next_hops: Vec<Address>,
+        mut standby_vips: Vec<Address>,
+        bridge_mac: Option<MacAddr>,
+    ) -> Self {
+        backends.sort_by_key(|backend| backend.address);
+        backends.dedup_by_key(|backend| backend.address);
+        next_hops.sort_unstable();
+        next_hops.dedup();
+        standby_vips.sort_unstable();
+        let heard_macs = next_hops.iter().map(|_| AtomicU64::new(0)).collect();
+        Self { backends, standby_vips, bridge_mac, next_hops, heard_macs }
+    }
+
+    /// Takes the next hops that have sent an ARP or ND message since the last call, with their MAC
+    /// addresses.
+    pub fn take_heard(&self) -> impl Iterator<Item = (Address, MacAddr)> {
+        let words = self.heard_macs.iter().map(|word| word.swap(0, Ordering::Relaxed));
+        let heard = self.next_hops.iter().zip(words).filter(|(_, word)| *word != 0);
+        heard.map(|(address, word)| (*address, MacAddr::from_u64(word)))
+    }
+
+    pub(crate) fn record_heard(&self, address: Address, mac: MacAddr) {
+        if let Ok(index) = self.next_hops.binary_search(&address) {
+            self.heard_macs[index].store(mac.to_u64(), Ordering::Relaxed);
+        }
+    }
+
+    /// Keeps the unread messages of the `previous` table, if that has the same next hops.
+    pub(super) fn succeeding(self, previous: Option<&Self>) -> Self {
+        match previous.filter(|previous| previous.next_hops == self.next_hops) {
+            Some(previous) => Self { heard_macs: Arc::clone(&previous.heard_macs), ..self },
+            None => self,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn backend(&self, address: Address) -> Option<&ExternalBackend> {
+        let index = self.backends.binary_search_by_key(&address, |backend| backend.address);
+        self.backends.get(index.ok()?)
+    }
+
+    /// The source address of masqueraded connections from `vip` to a backend. On a named bridge,
+    /// replies to the gateway's address would go to the kernel.
+    #[inline(always)]
+    pub(crate) fn snat_address(&self, backend: &ExternalBackend, vip: Address) -> Address {
+        let gateway = backend.subnet.gateway.filter(|_| self.bridge_mac.is_none());
+        gateway.map_or(vip, Address::from)
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_standby(&self, vip: Address) -> bool {
+        self.standby_vips.binary_search(&vip).is_ok()
+    }
+
+    #[inline(always)]
+    pub(crate) const fn bridge_mac(&self) -> Option<MacAddr> {
+        self.bridge_mac
+    }
+
+    /// The addresses of the backends and VIPs that `other` lacks, or treats differently.
+    pub(super) fn changed_addresses(&self, other: &Self) -> impl Iterator<Item = Address> {
+        let backends = self.backends.iter().filter(|old| other.backend(old.address) != Some(old));
+        let vips = self.standby_vips.iter().copied().filter(|vip| !other.is_standby(*vip));
+        backends.map(|backend| backend.address).chain(vips)
+    }
+}
+
+/// The messages that workers have heard take no part.
+impl PartialEq for Lan {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.backends, &self.standby_vips, self.bridge_mac, &self.next_hops)
+            == (&other.backends, &other.standby_vips, other.bridge_mac, &other.next_hops)
+    }
+}
+
+impl Eq for Lan {}
