@@ -93,6 +93,7 @@ pub fn send_verified(from: &TcpStream, mut to: &TcpStream, length: usize) {
 
 /// Sends a short message and verifies the echo. The server's first line must already have been
 /// read.
+#[track_caller]
 pub fn round_trip(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"still there?").unwrap();

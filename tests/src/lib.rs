@@ -11,6 +11,7 @@
 //! `tests/support/isolate` (see [`TestLock`]).
 #![forbid(unsafe_code)]
 
+pub mod balancing;
 mod cables;
 mod client;
 mod cnitool;

@@ -6,6 +6,7 @@
 //! kernel or heddle, [`traffic`] sends traffic, and [`cpu`] measures its cost. [`peers`] puts
 //! heddle and its baselines behind one interface.
 
+pub mod balanced_lan;
 pub mod bridge;
 pub(crate) mod cgroup;
 mod checks;

@@ -11,6 +11,7 @@ const README: &str = "README.md";
 const TWO_CARDS_PAGE: &str = "docs/guide/two-cards.md";
 const LINK_PAGE: &str = "docs/guide/encrypted-link.md";
 const MEASURING_PAGE: &str = "docs/guide/measuring.md";
+const BALANCER_PAGE: &str = "docs/guide/balancer.md";
 const VIP_PAGE: &str = "docs/guide/vip.md";
 
 #[test]
@@ -20,10 +21,12 @@ fn the_pages_show_the_example_files() {
         (TWO_CARDS_PAGE, "two-cards"),
         (LINK_PAGE, "link-a"),
         (VIP_PAGE, "vip"),
+        (BALANCER_PAGE, "balancer"),
     ] {
         let file = read(&format!("examples/{example}.toml"));
         assert_contains(&read(page), &format!("```toml\n{file}```"));
     }
+    assert_contains(&read(BALANCER_PAGE), &read("examples/keepalived.conf"));
 }
 
 #[test]
@@ -87,6 +90,13 @@ fn clients_on_a_lan_reach_the_healthy_backends_of_a_vip() {
     assert_eq!(run_page(&testbed.hosts, start), [5, 2]);
     assert_healthy(&testbed.hosts[0], "examples/vip.toml");
     assert_eq!(run_page(&testbed.hosts, failure), [4]);
+}
+
+#[test]
+fn two_machines_are_balanced_with_snat_and_by_direct_routing() {
+    let testbed = Testbed::<Lan<5>>::lan();
+    assert_eq!(run_page(&testbed.hosts, &read(BALANCER_PAGE)), [2, 2, 1, 4]);
+    assert_healthy(&testbed.hosts[0], "examples/balancer.toml");
 }
 
 fn read(path: &str) -> String {

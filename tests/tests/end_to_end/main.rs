@@ -66,6 +66,7 @@ mod kinds;
 mod kubernetes;
 mod lab;
 mod lan_ports;
+mod lan_services;
 mod large_host;
 mod lifecycle;
 mod limits;

@@ -1,6 +1,7 @@
 //! `heddle perf deadlines`: how long restarts, changes and failures take, each with an upper bound.
 //! The end-to-end tests check the behaviour and the loss in the same situations.
 
+mod balancer;
 mod cluster;
 mod control;
 mod docker;
@@ -86,6 +87,8 @@ const MEASUREMENTS: &[Measurement] = &[
     ("cluster", "killed host is reported dead", 5000, cluster::failure_detection_time),
     ("cluster", "restarted host is reported alive", 1000, cluster::recovery_detection_time),
     ("cluster", "backend's health reaches a peer", 1000, cluster::health_propagation_time),
+    ("balancer", "takeover of a VIP, keepalived", 3000, balancer::keepalived_takeover_time),
+    ("balancer", "takeover of a VIP, cluster", 3000, balancer::cluster_takeover_time),
     ("docker", "container run, over Docker's bridge", 100, docker::container_run_overhead),
     ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, |rig| generator::veth_transfer_time(rig, AfXdp, 1)),
     ("generator", "19,000 frames at 20 kpps, af_packet", 1000, |rig| generator::veth_transfer_time(rig, PacketSocket, 7)),
@@ -97,7 +100,8 @@ const MEASUREMENTS: &[Measurement] = &[
 /// measuring function).
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<()>);
 
-const SCENARIOS: [Scenario; 8] = [
+const SCENARIOS: [Scenario; 9] = [
+    ("balancer", 3, balancer::measure_memory),
     ("guests", 5, guests::measure),
     ("docker", 3, docker::time_driver_calls),
     ("swarm", 3, swarm::measure),

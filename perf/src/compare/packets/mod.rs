@@ -27,6 +27,8 @@ enum Traffic {
     /// The same, sent frame by frame, because a packet socket would receive GSO packets whole.
     SingleFrames,
     ToService,
+    /// The same, sent frame by frame.
+    SingleFramesToService,
     /// UDP to an endpoint behind the second container, which stands for a peer. The sink only
     /// counts.
     Tunnelled,
@@ -49,8 +51,8 @@ struct Row {
     systems: &'static [(&'static dyn Subject, Traffic, Option<f64>)],
 }
 
-const ROWS: [Row; 7] = {
-    use Traffic::{Direct, SingleFrames, ToService, Tunnelled};
+const ROWS: [Row; 10] = {
+    use Traffic::{Direct, SingleFrames, SingleFramesToService, ToService, Tunnelled};
     const OWN_BRIDGE: Setup = Setup("heddle, bridge", HEDDLE_BRIDGE.1);
     [
         Row {
@@ -116,6 +118,34 @@ const ROWS: [Row; 7] = {
             systems: &[
                 (&Setup(HEDDLE, switches::heddle_service), ToService, None),
                 (&OWN_BRIDGE, Direct, None),
+            ],
+        },
+        Row {
+            name: "64 B to a machine, DNAT",
+            frame_size: 64,
+            detail: Detail::FullLoad,
+            systems: &[
+                (&Setup(HEDDLE, switches::heddle_machine_dnat), ToService, None),
+                (&OWN_BRIDGE, Direct, Some(0.9)),
+                (&Setup("nftables DNAT", switches::nftables_dnat), SingleFramesToService, None),
+            ],
+        },
+        Row {
+            name: "64 B to a machine, DNAT and SNAT",
+            frame_size: 64,
+            detail: Detail::FullLoad,
+            systems: &[
+                (&Setup(HEDDLE, switches::heddle_machine_snat), ToService, None),
+                (&OWN_BRIDGE, Direct, Some(0.9)),
+            ],
+        },
+        Row {
+            name: "64 B to a machine, direct routing",
+            frame_size: 64,
+            detail: Detail::FullLoad,
+            systems: &[
+                (&Setup(HEDDLE, switches::heddle_machine_direct), ToService, None),
+                (&OWN_BRIDGE, Direct, Some(0.9)),
             ],
         },
     ]

@@ -36,7 +36,7 @@ pub(super) fn resolve_destination(testbed: &Testbed<'_>, traffic: Traffic) -> Re
     const TIMEOUT: Duration = Duration::from_secs(30);
     let address = match traffic {
         Traffic::Tunnelled => return Ok(AddressRange::one(REMOTE_MAC, testbed.address(1, false))),
-        Traffic::ToService => service_address(),
+        Traffic::ToService | Traffic::SingleFramesToService => service_address(),
         Traffic::Direct | Traffic::SingleFrames => testbed.address(1, false),
     };
     let client = &testbed.containers[0];
@@ -86,14 +86,59 @@ pub(super) fn heddle_packet_sockets(testbed: &Testbed<'_>) -> ConnectResult {
 }
 
 pub(super) fn heddle_service(testbed: &Testbed<'_>) -> ConnectResult {
-    let service = format!(
+    heddle_bridge(testbed, Kind::VethByAfXdp, &service_toml(testbed))
+}
+
+pub(super) fn heddle_machine_dnat(testbed: &Testbed<'_>) -> ConnectResult {
+    heddle_balancer(testbed, "")
+}
+
+pub(super) fn heddle_machine_snat(testbed: &Testbed<'_>) -> ConnectResult {
+    heddle_balancer(testbed, "masquerade = true\n")
+}
+
+pub(super) fn heddle_machine_direct(testbed: &Testbed<'_>) -> ConnectResult {
+    heddle_balancer(testbed, "forwarding = \"direct\"\n")
+}
+
+/// Both containers are machines behind LAN ports. `keys` end the service's table.
+fn heddle_balancer(testbed: &Testbed<'_>, keys: &str) -> ConnectResult {
+    let mut toml = network::network_toml(NETWORK.name, "bridge", &NETWORK.subnets_toml());
+    for port in PORTS {
+        toml += &format!(
+            "\n[[port]]\nname = \"{port}\"\nnetwork = \"{}\"\nkind = \"device\"\n\
+             device = \"{port}\"\nlan = true\nio = \"af_xdp\"\n",
+            NETWORK.name
+        );
+    }
+    start_heddle(testbed, host_with_veths(testbed)?, &(toml + &service_toml(testbed) + keys))
+}
+
+/// The kernel routes between the veths, on the generator's core.
+pub(super) fn nftables_dnat(testbed: &Testbed<'_>) -> ConnectResult {
+    struct Router {
+        _host: Container,
+    }
+    impl Connection for Router {}
+    let (vip, backend) = (service_address(), testbed.address(1, false));
+    let host = host_with_veths(testbed)?;
+    host.set_sysctl("ipv4/ip_forward", "1")?;
+    host.run("ip", &format!("address add {vip}/24 dev port0; route add {backend} dev port1"))?;
+    host.load_nft_rules(&format!(
+        "table ip balancer {{ chain dnat_vip {{ type nat hook prerouting priority -100; \
+         ip daddr {vip} udp dport 9 dnat to {backend}; }}; }}"
+    ))?;
+    Ok(Box::new(Router { _host: host }))
+}
+
+fn service_toml(testbed: &Testbed<'_>) -> String {
+    format!(
         "\n[[service]]\nname = \"discard\"\nnetwork = \"{}\"\nvip = \"{}\"\n\
          ports = [{{ target = 9, protocol = \"udp\" }}]\nbackends = [{{ address = \"{}\" }}]\n",
         NETWORK.name,
         service_address(),
         testbed.address(1, false),
-    );
-    heddle_bridge(testbed, Kind::VethByAfXdp, &service)
+    )
 }
 
 pub(super) fn heddle_vxlan(testbed: &Testbed<'_>) -> ConnectResult {

@@ -58,7 +58,7 @@ impl<'a> System<'a> {
     ) -> Result<Self> {
         let (testbed, mut connection) = context.connect(subject, "packets")?;
         let backend = match traffic {
-            Traffic::SingleFrames => SendBackend::AfXdp,
+            Traffic::SingleFrames | Traffic::SingleFramesToService => SendBackend::AfXdp,
             _ => SendBackend::PacketSocket,
         };
         connection.rest(false)?;

@@ -68,6 +68,7 @@ mod full {
             bridge_auto, bridge_af_xdp, bridge_af_packet, bridge_one_queue_auto, bridge_one_queue_af_xdp,
             bridge_one_queue_af_packet, bridge_jumbo_auto, bridge_jumbo_af_xdp, bridge_jumbo_af_packet,
             cards_restored;
+        balancer(Newest, VirtioIommu, Two): ipvs_masquerade, ipvs_gateway, ipvs_direct;
         generator_igb(Newest, Igb, Two): generator_counts;
         generator_virtio(Newest, VirtioIommu, Two): generator_counts;
         newest_four_cpus(Newest, Virtio, Four): pinned;

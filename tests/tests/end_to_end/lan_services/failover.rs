@@ -1,0 +1,164 @@
+//! A VIP moves between two hosts, by keepalived or in a cluster. With direct routing, connections
+//! go on.
+
+use super::*;
+
+const KEEPALIVED_CONF: &str = include_str!("../../../../examples/keepalived.conf");
+
+/// Two balancers for three machines, with direct routing.
+struct Pair {
+    balancers: [Balancer; 2],
+    lan: BalancedLan,
+    testbed: Testbed<()>,
+}
+
+impl Pair {
+    fn start(failover: &str) -> Self {
+        let (testbed, lan) = lan();
+        Mode::Direct.prepare(&lan, 0);
+        let keys = [PORTS_TOML, Mode::Direct.keys(), failover].join("\n");
+        let service = balanced_lan::service_toml(machine_addresses(0..3), &keys);
+        let balancers = [("lb-a", 2), ("lb-b", 3)].map(|(name, gateway)| {
+            let host = lan.add_host(testbed.lab(), name, Some(19 + gateway)).unwrap();
+            let network = balanced_lan::network_toml(gateway, PARENT);
+            let tables = format!("[underlay]\ndevice = \"eth0\"\n{network}{service}");
+            Balancer::start(&testbed, host, &tables)
+        });
+        balancers.iter().for_each(|balancer| balancer.wait_for_ready(6));
+        Self { balancers, lan, testbed }
+    }
+
+    /// Waits until this host holds the VIPs, and the other does not, if it runs.
+    #[track_caller]
+    fn wait_for_holder(&self, holder: Option<usize>) {
+        let running = self.balancers.iter().enumerate().filter(|(_, it)| it.switch.is_some());
+        let holds = |(_, balancer): &(_, &Balancer)| balancer.service()["holds_vips"] == true;
+        let holders = || Vec::from_iter(running.clone().filter(holds).map(|(index, _)| index));
+        wait_for_eq("the hosts that hold the VIPs", &Vec::from_iter(holder), holders);
+    }
+
+    /// A connection from each client to each machine, in both IP versions.
+    fn open_connections(&self) -> Vec<TcpStream> {
+        let mut streams = Vec::new();
+        for vip in vips() {
+            for client in [&self.lan.near, &self.lan.far] {
+                streams.extend((0..3).map(|server| connect_to(client, vip, server)));
+            }
+        }
+        streams
+    }
+
+    /// Connects a host to the LAN or disconnects it, without a change of its carrier.
+    fn set_connected(&self, host: usize, is_connected: bool) {
+        let master = if is_connected { "master lan" } else { "nomaster" };
+        self.lan
+            .router
+            .exec(&format!("ip link set dev {} {master}", self.balancers[host].host.name()));
+    }
+
+    /// Runs the example file, with this host's paths. The first host has the higher priority.
+    fn start_keepalived(&self, index: usize) -> Keepalived {
+        let Balancer { host, client, .. } = &self.balancers[index];
+        let file = |extension| self.testbed.directory().join(host.name()).with_extension(extension);
+        let fifo = balanced_lan::keepalived_fifo(self.testbed.lab(), host);
+        let command = format!("{} --api {}", heddle().display(), client.socket().display());
+        let config = KEEPALIVED_CONF
+            .replace("/var/lib/heddle/keepalived.fifo", fifo.to_str().unwrap())
+            .replace("/usr/bin/heddle", &command)
+            // The directories of the build need not belong to root.
+            .replace("enable_script_security", "")
+            .replace("priority 100", ["priority 150", "priority 100"][index]);
+        fs::write(file("conf"), config).unwrap();
+        let mut command = Command::new("keepalived");
+        command.args(["--dont-fork", "--log-console", "--vrrp", "--use-file"]).arg(file("conf"));
+        command.arg("--pid").arg(file("pid")).arg("--vrrp_pid").arg(file("vrrp-pid"));
+        let parent = KillOnDrop(host.spawn_logged(&mut command, &file("keepalived-log")));
+        Keepalived { parent, vrrp_pid_file: file("vrrp-pid") }
+    }
+}
+
+#[track_caller]
+fn assert_connected(streams: &mut [TcpStream]) {
+    for stream in streams {
+        round_trip(stream);
+    }
+}
+
+struct Keepalived {
+    parent: KillOnDrop,
+    vrrp_pid_file: PathBuf,
+}
+
+impl Keepalived {
+    /// Kills both processes, so that neither says anything to heddle or to the other host.
+    fn kill(self) {
+        let vrrp = fs::read_to_string(&self.vrrp_pid_file).unwrap().trim().parse().unwrap();
+        send_signal(self.parent.0.id(), Signal::STOP);
+        send_signal(vrrp, Signal::KILL);
+    }
+}
+
+#[test]
+fn keepalived_moves_the_vips_when_heddle_keepalived_or_the_link_fails() {
+    let mut pair = Pair::start("keepalived = \"web\"");
+    pair.wait_for_holder(None);
+    assert_contains(&pair.balancers[0].client.run("status"), "keepalived is not running");
+    let [master, backup] = [0, 1].map(|host| pair.start_keepalived(host));
+    pair.wait_for_holder(Some(0));
+    let mut streams = pair.open_connections();
+
+    pair.balancers[0].upgrade(&pair.testbed);
+    assert_eq!(pair.balancers[0].service()["holds_vips"], true);
+    assert_connected(&mut streams);
+
+    pair.balancers[0].kill();
+    pair.wait_for_holder(Some(1));
+    assert_connected(&mut streams);
+    pair.balancers[0].launch(&pair.testbed);
+    pair.wait_for_holder(Some(0));
+    assert_connected(&mut streams);
+
+    pair.set_connected(0, false);
+    assert_connected(&mut streams);
+    pair.set_connected(0, true);
+    pair.wait_for_holder(Some(0));
+    assert_connected(&mut streams);
+
+    master.kill();
+    pair.wait_for_holder(Some(1));
+    assert_connected(&mut streams);
+
+    backup.kill();
+    pair.wait_for_holder(None);
+    streams[0].write_all(b"?").unwrap();
+    pair.balancers[1].client.wait_for_drops("vip_standby", 1);
+}
+
+#[test]
+fn the_first_live_member_of_a_cluster_holds_the_vips() {
+    let mut pair = Pair::start("failover_hosts = [\"lb-a\", \"lb-b\"]");
+    let [first, second] = pair.balancers.each_ref().map(|balancer| &balancer.client);
+    assert_contains(&second.run("status"), "is no member of a cluster");
+    first.run("cluster init");
+    let token = first.run("cluster token");
+    second.run(&format!("cluster join {} 192.0.2.21", token.trim()));
+    wait_until("the hosts see each other", || second.run("status").contains("2 of 2 hosts alive"));
+    pair.wait_for_holder(Some(0));
+    let mut streams = pair.open_connections();
+
+    pair.balancers[0].kill();
+    pair.wait_for_holder(Some(1));
+    assert_connected(&mut streams);
+    pair.balancers[1].upgrade(&pair.testbed);
+    assert_eq!(pair.balancers[1].service()["holds_vips"], true);
+    assert_connected(&mut streams);
+    pair.balancers[0].launch(&pair.testbed);
+    pair.wait_for_holder(Some(0));
+    assert_connected(&mut streams);
+
+    pair.set_connected(0, false);
+    assert_connected(&mut streams);
+    pair.set_connected(0, true);
+    pair.wait_for_holder(Some(0));
+    assert_connected(&mut streams);
+}
