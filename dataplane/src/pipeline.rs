@@ -195,6 +195,14 @@ pub trait Pipeline {
     /// no queue or memory was available.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}
 
+    /// The length of the shortest reply for which [`Pipeline::replaced_by`] is called.
+    const MIN_REPLACEMENT_LEN: usize = usize::MAX;
+
+    /// If a [reply](Verdict::Reply) has replaced a packet that counts as dropped, the reason.
+    fn replaced_by(&self, _reply: &Packet) -> Option<Reason> {
+        None
+    }
+
     /// The number of entries in a flood list.
     fn copies(&self, _flood: (SegmentId, List)) -> usize {
         0

@@ -10,7 +10,7 @@ use dataplane::wire::{ethernet, tcp, udp};
 
 use crate::drops;
 use crate::packet::headers::layer4;
-use crate::tables::{Port, Role};
+use crate::tables::{Features, Port, Role, Tables};
 
 /// Drops a frame if its egress port has left the segment, so that a reused port number cannot leak
 /// it into another network.
@@ -25,6 +25,26 @@ pub fn confine(segment: SegmentId, egress: Egress) -> Step {
 pub fn fit(port: &Port, egress: Egress, packet: &Packet) -> Step {
     let fits = fits(port, egress.segment, packet);
     if fits { Continue(()) } else { Break(Verdict::Drop(drops::TOO_BIG)) }
+}
+
+/// Like [`fit`], but passes a packet whose outer packet may be [fragmented](fragmented_mtu).
+#[inline(always)]
+pub(crate) fn fit_or_fragment(
+    tables: &Tables,
+    port: &Port,
+    egress: Egress,
+    packet: &Packet,
+) -> Step {
+    let fits = fits(port, egress.segment, packet) || fits_fragmented(tables, egress, packet);
+    if fits { Continue(()) } else { Break(Verdict::Drop(drops::TOO_BIG)) }
+}
+
+/// The network's MTU, if the egress is a tunnel and the network lets the kernel fragment outer
+/// packets. The tunnel's own MTU still limits the TCP MSS and offloaded flows.
+pub(crate) fn fragmented_mtu(tables: &Tables, egress: Egress) -> Option<Mtu> {
+    let network = tables.port(tables.segment(egress.segment)?.host.as_ref()?.port);
+    let is_tunnel = matches!(tables.port(egress.port).role, Role::Tunnel(_));
+    (is_tunnel && network.bars.has(Features::FRAGMENTS)).then_some(network.mtu)
 }
 
 /// Whether a packet, or each of its GSO segments, fits the port's MTU in this segment.
@@ -50,6 +70,12 @@ pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let mtu = tunnel.clear_mtu.filter(|_| !port.role.encrypts(segment)).unwrap_or(port.mtu);
     let tags_len = u16::try_from(l3 - ethernet::HEADER_LEN).unwrap_or(u16::MAX);
     Mtu::new(mtu.bytes().saturating_sub(tags_len)).unwrap_or(Mtu::LEAST)
+}
+
+#[cold]
+#[inline(never)]
+fn fits_fragmented(tables: &Tables, egress: Egress, packet: &Packet) -> bool {
+    fragmented_mtu(tables, egress).is_some_and(|mtu| each_segment_fits(mtu.bytes(), packet))
 }
 
 /// The MTU check for tagged frames and GSO packets.

@@ -16,6 +16,7 @@ use dataplane::wire::gso::Segmentation;
 use crate::context::classify;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::icmp::too_big;
 use crate::observe::capture::Recorder;
 use crate::observe::observers::Observers;
 use crate::observe::trace::Tracer;
@@ -23,7 +24,7 @@ use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
-use crate::{acl, bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
+use crate::{acl, bridge, cache, drops, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
 /// The result of decrypting a batch: the leading cleartext packets and, if one failed, its verdict
 /// and the remaining packets.
@@ -408,7 +409,7 @@ impl Pipeline for Switch {
                 }
             }
             Role::Tunnel(tunnel) => {
-                overlay::encap::encap_batch(state, port, tunnel, egress, packets)
+                overlay::encap::encap_batch(state, tables, port, tunnel, egress, packets)
             }
             _ => {
                 Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, egress, packet))
@@ -424,9 +425,10 @@ impl Pipeline for Switch {
         first_index: usize,
         batch: &mut Packet,
     ) -> usize {
-        let port = self.tables.current().port(egress.port);
+        let tables = &**self.tables.current();
         let segments = ipsec::Segments { frame: packet.data(), gso_plan, first_index };
-        overlay::encap::encrypt_gso(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
+        overlay::encap::encrypt_gso(&self.state, tables, egress, packet, segments, batch)
+            .unwrap_or(0)
     }
 
     #[inline(always)]
@@ -446,6 +448,12 @@ impl Pipeline for Switch {
 
     fn release_held(&mut self) {
         self.state.fragments.begin_retry(self.state.now);
+    }
+
+    const MIN_REPLACEMENT_LEN: usize = too_big::MIN_ERROR_LEN;
+
+    fn replaced_by(&self, reply: &Packet) -> Option<Reason> {
+        too_big::is_error(reply).then_some(drops::MTU_EXCEEDED)
     }
 
     fn lost<T: Trace>(&mut self, reason: Reason, packet: &Packet) {

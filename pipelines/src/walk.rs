@@ -99,7 +99,7 @@ pub(crate) fn decide<T: Trace>(
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
 
     // 4. Check the egress port's MTU.
-    too_big::answer::<T>(state, from, (egress, to), packet)?;
+    too_big::answer_unless_fragmented::<T>(state, tables, from, (egress, to), packet)?;
     Continue(Verdict::Forward(egress))
 }
 
@@ -112,7 +112,7 @@ pub fn emit<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let port = tables.port(egress.port);
-    egress::fit(port, egress, packet)?;
+    egress::fit_or_fragment(tables, port, egress, packet)?;
     match &port.role {
         Role::Endpoint(segment) | Role::Host(segment) => {
             egress::confine(*segment, egress)?;

@@ -69,6 +69,15 @@ pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
     sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)
 }
 
+/// Lets the kernel fragment packets above the cached path MTU. IPv4 packets get no DF flag, so that
+/// routers fragment them too (`ip_sk_use_pmtu` and `ip_dont_fragment` in Linux's `net/ip.h`).
+pub fn allow_fragments(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
+    if v4 {
+        return sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT);
+    }
+    sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::WANT)
+}
+
 /// Sets the IP options of an IPv4 socket's packets. An unknown type needs `CAP_NET_RAW`.
 pub fn set_ipv4_options<const N: usize>(socket: impl AsFd, options: &[u8; N]) -> Result<(), Errno> {
     // SAFETY: the value is plain bytes.

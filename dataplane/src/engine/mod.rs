@@ -375,12 +375,29 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn dispatch_cold<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
         match verdict {
+            Verdict::Reply(egress) if packet.len() >= P::MIN_REPLACEMENT_LEN => {
+                self.send_long_reply::<T>(egress, packet)
+            }
             Verdict::Forward(egress) | Verdict::Reply(egress) => self.send::<T>(egress, packet),
             Verdict::Flood(segment, list) => self.replicate::<T>((segment, list), packet),
             Verdict::Punt(port) => self.punt::<T>(port, packet),
             Verdict::Handoff(worker) => self.hand_off::<T>(worker, WorkerMessage::Walk(packet)),
             Verdict::Drop(reason) => self.drop_packet(reason, packet),
         }
+    }
+
+    /// Sends a reply that may have replaced a dropped packet. It then counts as a copy, so that
+    /// each frame is still either transmitted or dropped.
+    #[cold]
+    #[inline(never)]
+    fn send_long_reply<T: Trace>(&mut self, egress: Egress, reply: Packet) {
+        if let Some(reason) = self.pipeline.replaced_by(&reply)
+            && let Some(counters) = self.counters(reply.in_port)
+        {
+            counters.drops.of(reason).add(1);
+            counters.copies.add(1);
+        }
+        self.send::<T>(egress, reply);
     }
 
     /// Sends a packet on one port, with software offloads where the port needs them.

@@ -53,6 +53,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         TOO_BIG => {
             "Send smaller packets, or raise the `mtu` of the network and of every link on the path."
         }
+        MTU_EXCEEDED => {
+            "None if the sender adapts. Otherwise lower its MTU, or set `fragment = true` in an overlay network."
+        }
         PUNT_LIMIT => "Reduce the traffic from the network's endpoints to heddle itself.",
         UNKNOWN_VLAN => {
             "Add the VLAN to the network's `trunk`, or make it the `vlan` of another network with this parent."

@@ -1,8 +1,9 @@
 //! ICMP "fragmentation needed" and "packet too big" for packets that exceed the egress port's MTU,
 //! so that path MTU discovery works inside a network whose ports differ.
 //!
-//! The switch does not fragment. An IPv4 sender therefore gets the error whether or not it set DF
-//! (RFC 1191 has routers send it only with DF); a sender without DF learns the MTU from it as well.
+//! The switch does not fragment these packets. An IPv4 sender therefore gets the error whether or
+//! not it set DF (RFC 1191 has routers send it only with DF); a sender without DF learns the MTU
+//! from it as well.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -10,7 +11,7 @@ use dataplane::ids::Mtu;
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::{ipv4, ipv6, protocol, tcp};
+use dataplane::wire::{ethernet, icmp, icmpv6, ipv4, ipv6, protocol, tcp};
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -19,8 +20,11 @@ use crate::icmp::error::{self, IPV6_HEADER_LEN};
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{layer3, layer4};
 use crate::packet::icmp_error::IcmpCause;
-use crate::tables::{Port, Role};
+use crate::tables::{Port, Role, Tables};
 use crate::{drops, egress};
+
+/// An error's frame fills at least the minimum MTU.
+pub(crate) const MIN_ERROR_LEN: usize = ethernet::HEADER_LEN + Mtu::LEAST.bytes() as usize;
 
 /// Stops a packet that exceeds the egress port's MTU. Returns an ICMP error to its sender if that
 /// is allowed, and otherwise drops it.
@@ -36,6 +40,52 @@ pub fn answer<T: Trace>(
     } else {
         reject_oversized::<T>(state, from, egress, egress::room(to, egress.segment, packet), packet)
     }
+}
+
+/// Like [`answer`], but passes a packet whose outer packet may be
+/// [fragmented](egress::fragmented_mtu).
+#[inline(always)]
+pub(crate) fn answer_unless_fragmented<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    (egress, to): (Egress, &Port),
+    packet: &mut Packet,
+) -> Step {
+    if egress::fits(to, egress.segment, packet) {
+        Continue(())
+    } else {
+        fragment_or_reject::<T>(state, tables, from, egress, packet)
+    }
+}
+
+/// Whether a reply of the pipeline is the error for an oversized packet.
+pub(crate) fn is_error(reply: &Packet) -> bool {
+    let type_and_code = || reply.data().get(reply.layers.l4.into()..)?.first_chunk().copied();
+    match (reply.layers.kind, reply.layers.protocol) {
+        (Kind::Ipv4, protocol::ICMP) => {
+            type_and_code() == Some([icmp::DESTINATION_UNREACHABLE, icmp::FRAGMENTATION_NEEDED])
+        }
+        (Kind::Ipv6, protocol::ICMPV6) => type_and_code() == Some([icmpv6::PACKET_TOO_BIG, 0]),
+        _ => false,
+    }
+}
+
+#[cold]
+#[inline(never)]
+fn fragment_or_reject<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    egress: Egress,
+    packet: &mut Packet,
+) -> Step {
+    let mtu = match egress::fragmented_mtu(tables, egress) {
+        Some(mtu) if egress::fits_mtu(mtu.bytes(), packet) => return Continue(()),
+        Some(mtu) => mtu,
+        None => egress::room(tables.port(egress.port), egress.segment, packet),
+    };
+    reject_oversized::<T>(state, from, egress, mtu, packet)
 }
 
 #[cold]

@@ -1,5 +1,6 @@
 //! The headers in front of ESP: Ethernet, and IP without options or extension headers.
 
+use std::net::Ipv6Addr;
 use std::ops::Range;
 
 use dataplane::wire::checksum::{self, Sum};
@@ -29,6 +30,9 @@ pub(crate) trait OuterHeaders:
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
 
     fn traffic_class(&self) -> u8;
+
+    /// The source address; an IPv4 address is mapped (RFC 4291, 2.5.5.2).
+    fn source(&self) -> Ipv6Addr;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.
     fn pseudo_sum(&self, udp_len: u16) -> Sum;
@@ -86,6 +90,10 @@ impl OuterHeaders for V4 {
         self.ip.type_of_service
     }
 
+    fn source(&self) -> Ipv6Addr {
+        self.ip.source().to_ipv6_mapped()
+    }
+
     fn pseudo_sum(&self, datagram: u16) -> Sum {
         let source = self.ip.source_address;
         let destination = self.ip.destination_address;
@@ -116,6 +124,10 @@ impl OuterHeaders for V6 {
 
     fn traffic_class(&self) -> u8 {
         self.ip.class()
+    }
+
+    fn source(&self) -> Ipv6Addr {
+        self.ip.source()
     }
 
     fn pseudo_sum(&self, datagram: u16) -> Sum {

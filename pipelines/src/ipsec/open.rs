@@ -1,11 +1,11 @@
 //! ESP receive path: authenticates and decrypts in place.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
 use dataplane::drops::Reason;
-use dataplane::ids::{PortId, Spi, WorkerId};
+use dataplane::ids::{PortId, Spi};
 use dataplane::memory::Packet;
 use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Step, Trace, Verdict};
@@ -38,7 +38,7 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
         let ingress_port = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
         state.notify_observers::<T>(|observers, now| observers.enter(packet, ingress_port, now));
     }
-    match decrypt_packet(tables, state.worker, &offsets, packet) {
+    match decrypt_packet(state, tables, &offsets, packet) {
         Ok(peer) => {
             state.notify_observers::<T>(|observers, _| observers.opened(peer));
             Continue(())
@@ -94,16 +94,20 @@ fn is_esp_in_udp(datagram: &[u8]) -> bool {
 /// Decrypts the packet, and returns the peer that sent it.
 #[inline(always)]
 fn decrypt_packet(
+    state: &WorkerState,
     tables: &Tables,
-    worker: WorkerId,
     offsets: &EspOffsets,
     packet: &mut Packet,
 ) -> Result<PortId, Verdict> {
     let malformed = Verdict::Drop(drops::MALFORMED_ESP);
     let esp_bytes = packet.data_mut().get_mut(offsets.esp.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
-    sa.claim_owner(worker).map_err(Verdict::Handoff)?;
+    sa.claim_owner(state.worker).map_err(Verdict::Handoff)?;
     let udp_range = decrypt_as_owner(sa, esp_bytes).map_err(Verdict::Drop)?;
+    if sa.tracks_source() {
+        let (headers, esp_bytes) = packet.data().split_at(offsets.esp.start);
+        record_source(state, sa, headers, esp_bytes);
+    }
     strip_esp(packet, offsets, udp_range).ok_or(malformed)?;
     packet.in_port = sa.peer;
     packet.offload = DECRYPTED_OFFLOAD;
@@ -124,6 +128,22 @@ pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t In
 #[inline(always)]
 pub(super) fn decrypt_as_owner(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())
+}
+
+/// Records where a packet that was just decrypted came from. `headers` precede its ESP header.
+#[inline(never)]
+pub(super) fn record_source(state: &WorkerState, sa: &Inbound, headers: &[u8], esp_bytes: &[u8]) {
+    let source = udp_source::<V4>(headers).or_else(|| udp_source::<V6>(headers));
+    if let (Some((address, port)), Ok((esp, _))) = (source, esp::Header::ref_from_prefix(esp_bytes))
+    {
+        sa.record_source(esp.sequence_number.get(), address, port, state.now);
+    }
+}
+
+/// The source address and port, if `headers` are exactly those of `C` and UDP.
+fn udp_source<C: OuterHeaders>(headers: &[u8]) -> Option<(Ipv6Addr, u16)> {
+    let (outer, udp) = C::ref_from_prefix(headers).ok()?;
+    Some((outer.source(), udp::Header::ref_from_bytes(udp).ok()?.source_port.get()))
 }
 
 /// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP

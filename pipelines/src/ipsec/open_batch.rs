@@ -23,7 +23,7 @@ use dataplane::wire::{esp, ipv4, protocol, udp};
 use zerocopy::FromBytes;
 
 use super::carrier::{OuterHeaders, UDP_VXLAN_LEN, V4, V6};
-use super::open::{DECRYPTED_OFFLOAD, decrypt_as_owner, find_sa, is_esp, open};
+use super::open::{DECRYPTED_OFFLOAD, decrypt_as_owner, find_sa, is_esp, open, record_source};
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::tables::{Role, Tables};
@@ -86,6 +86,9 @@ fn decrypt_batch<C: OuterHeaders>(
         let result = match sa.filter(|sa| is_for_this_host && sa.claim_owner(state.worker).is_ok())
         {
             Some(sa) => decrypt_as_owner(sa, esp_bytes).and_then(|datagram| {
+                if sa.tracks_source() {
+                    record_source(state, sa, headers, esp_bytes);
+                }
                 output.add_decrypted(sa.peer, outer, &esp_bytes[esp::HEADER_LEN..][datagram])
             }),
             None => output.add_encrypted(in_port, outer, udp, esp_bytes),

@@ -77,7 +77,7 @@ fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Resul
     }
     let next_header = if sa.tunnel { C::TUNNEL_PROTOCOL } else { protocol::UDP };
     wrap_payload(sa, frame, payload_at, payload_len, next_header)?;
-    set_outer_headers::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
+    set_outer_headers::<C>(sa.udp_ports(), frame).ok_or(BAD_OFFLOAD)
 }
 
 /// The length of a payload with its padding, the trailer and the ICV.

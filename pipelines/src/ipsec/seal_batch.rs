@@ -52,8 +52,8 @@ pub(crate) fn seal_batch(
     batch.offload = Batch::offload(u16::try_from(stride).ok()?);
     let (headers, room) = batch.room().split_at_mut_checked(esp_offset)?;
     match underlay.address {
-        IpAddr::V4(_) => set_outer_headers::<V4>(sa.in_udp, headers)?,
-        IpAddr::V6(_) => set_outer_headers::<V6>(sa.in_udp, headers)?,
+        IpAddr::V4(_) => set_outer_headers::<V4>(sa.udp_ports(), headers)?,
+        IpAddr::V6(_) => set_outer_headers::<V6>(sa.udp_ports(), headers)?,
     }
     let mut count = 0;
     let mut len = 0;

@@ -405,3 +405,41 @@ proptest! {
         pair.assert_not_forged(&frame, &clear);
     }
 }
+
+#[test]
+fn only_the_newest_authentic_packet_changes_the_recorded_source() {
+    for (params, mut pair) in all_sa_pairs().filter(|(params, _)| params.udp_encap) {
+        let port_offset = pair.ip_end();
+        let [untracked, late, newest, next] = [(); 4].map(|()| pair.clear_and_esp(&[7; 67]).1);
+        let receive = |pair: &mut SaPair, frame: &[u8], port: u16| {
+            let mut frame = frame.to_vec();
+            frame[port_offset..][..2].copy_from_slice(&port.to_be_bytes());
+            let is_accepted = matches!(pair.decrypt(&frame), Opened(_));
+            (is_accepted, pair.inbound().last_source().map(|(_, source)| source.port()))
+        };
+        assert_eq!(receive(&mut pair, &untracked, 1), (true, None));
+        pair.inbound().track_source();
+        assert_eq!(receive(&mut pair, &newest, 2), (true, Some(2)));
+        assert_eq!(receive(&mut pair, &newest, 3), (false, Some(2)), "a duplicate");
+        assert_eq!(receive(&mut pair, &late, 4), (true, Some(2)));
+        let mut corrupt = next.clone();
+        *corrupt.last_mut().unwrap() ^= 1;
+        assert_eq!(receive(&mut pair, &corrupt, 5), (false, Some(2)));
+        assert_eq!(receive(&mut pair, &next, 6), (true, Some(6)));
+        let source = match SlicedPacket::from_ethernet(&next).unwrap().net {
+            Some(NetSlice::Ipv4(ip)) => IpAddr::from(ip.header().source_addr()),
+            Some(NetSlice::Ipv6(ip)) => ip.header().source_addr().into(),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(pair.inbound().last_source().unwrap().1.ip(), source, "{params:?}");
+    }
+}
+
+#[test]
+fn nat_traversal_sends_from_port_4500_to_the_peers_port() {
+    for (params, mut pair) in all_sa_pairs().filter(|(params, _)| params.udp_encap) {
+        pair.outbound.traverse_nat(0x1234);
+        let (_, sealed) = pair.clear_and_esp(&[7; 67]);
+        assert_eq!(sealed[pair.ip_end()..][..4], [0x11, 0x94, 0x12, 0x34], "{params:?}");
+    }
+}

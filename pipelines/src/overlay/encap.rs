@@ -58,6 +58,7 @@ pub fn leave<T: Trace>(
 #[inline(never)]
 pub(crate) fn encap_batch(
     state: &mut WorkerState,
+    tables: &Tables,
     port: &Port,
     tunnel: &Tunnel,
     egress: Egress,
@@ -65,12 +66,12 @@ pub(crate) fn encap_batch(
 ) -> Emitted {
     let Some(network) = tunnel.network(egress.segment) else {
         return Emitted::of(packets, |packet| {
-            egress::fit(port, egress, packet)?;
+            egress::fit_or_fragment(tables, port, egress, packet)?;
             drop(drops::STALE_EGRESS)
         });
     };
     if network.sealed {
-        return encrypt_packets(state, port, tunnel, network, egress, packets);
+        return encrypt_packets(state, tables, port, tunnel, network, egress, packets);
     }
     let mut sent_bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
@@ -81,7 +82,7 @@ pub(crate) fn encap_batch(
         let packet = &mut packets[index];
         let len = packet.len() as u64;
         let mut try_encap = || {
-            egress::fit(port, egress, packet)?;
+            egress::fit_or_fragment(tables, port, egress, packet)?;
             encap::<Untraced>(state, tunnel, network, egress, packet)
         };
         if let Break(verdict) = try_encap() {
@@ -95,13 +96,14 @@ pub(crate) fn encap_batch(
 #[inline(never)]
 fn encrypt_packets(
     state: &mut WorkerState,
+    tables: &Tables,
     port: &Port,
     tunnel: &Tunnel,
     network: Network,
     egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let check_mtu = |packet: &Packet| egress::fit(port, egress, packet);
+    let check_mtu = |packet: &Packet| egress::fit_or_fragment(tables, port, egress, packet);
     encap_and_encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
 }
 
@@ -111,17 +113,18 @@ fn encrypt_packets(
 #[inline(never)]
 pub(crate) fn encrypt_gso(
     state: &WorkerState,
-    port: &Port,
+    tables: &Tables,
     egress: Egress,
     packet: &Packet,
     segments: ipsec::Segments<'_>,
     batch: &mut Packet,
 ) -> Option<usize> {
+    let port = tables.port(egress.port);
     let Role::Tunnel(tunnel) = &port.role else { return None };
     let network = tunnel.network(egress.segment).filter(|network| network.sealed)?;
     let sa = tunnel.outbound_sa(state.worker)?;
     let underlay = &*tunnel.underlay;
-    egress::fit(port, egress, packet).continue_value()?;
+    egress::fit_or_fragment(tables, port, egress, packet).continue_value()?;
     let (hop, fields) = select_headers(tunnel, network, packet).continue_value()?;
     hop.write(batch, fields, sa.gap(underlay))?;
     ipsec::seal_batch(sa, underlay, segments, batch)

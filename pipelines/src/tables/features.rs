@@ -35,6 +35,9 @@ impl Features {
     pub const LEARNS_ADDRESSES: Self = Self(1 << 10);
     /// The endpoint's DHCP server may serve guests, so the control plane reads its replies to them.
     pub const TRUSTED_DHCP: Self = Self(1 << 11);
+    /// On the port of a network's host stack: the kernel fragments outer packets, so tunnels carry
+    /// packets up to this port's MTU.
+    pub const FRAGMENTS: Self = Self(1 << 12);
     /// The port's link is down, so it gets no floods. A zero-copy driver would keep them in its
     /// transmit ring, and send them when the link is back.
     pub const NO_CARRIER: Self = Self(1 << 13);

@@ -91,6 +91,14 @@ impl Outcome {
         assert_eq!((self.ports(), &self.dropped[..], self.punted), (vec![port], &[][..], 0));
         self.sent.remove(0).1
     }
+
+    /// The ICMP error for an oversized packet, which must count as dropped.
+    #[track_caller]
+    pub(crate) fn mtu_error(mut self, port: u16) -> Vec<u8> {
+        self.assert_ports(&[port], &["mtu_exceeded"]);
+        assert_eq!(self.punted, 0);
+        self.sent.remove(0).1
+    }
 }
 
 pub(crate) trait Configure {
@@ -324,7 +332,7 @@ impl Bench {
     /// Sends a frame that is too long, checks the ICMP error that returns, and returns the MTU in
     /// it.
     pub(crate) fn reported_mtu(&mut self, port: u16, frame: &[u8]) -> u16 {
-        crate::too_big::reported_mtu(&self.send(port, frame).only(port), frame)
+        crate::too_big::reported_mtu(&self.send(port, frame).mtu_error(port), frame)
     }
 
     /// Sends a frame from the underlay, and returns the only frame that leaves by the underlay.

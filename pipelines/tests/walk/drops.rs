@@ -91,6 +91,8 @@ fn every_drop_reason_is_covered_by_a_test() {
     // These drop reasons are tested below, and in `duplicates`, `policy` and `published`:
     let mut tested = BTreeSet::from(["storm", "stale_egress", "punt_limit", "rogue_dhcp", "loop"]);
     tested.extend(["damped", "misplaced", "denied", "no_backend"]);
+    // In `too_big`:
+    tested.insert("mtu_exceeded");
     // In `vlan`:
     tested.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
     // In `overlay`:

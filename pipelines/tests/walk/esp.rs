@@ -308,7 +308,7 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         let outcome = bench.send(port.into(), &datagram_of(max));
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
         assert!(outcome.sent[0].1.len() <= 1_514, "{} bytes", outcome.sent[0].1.len());
-        let error = bench.send(port.into(), &datagram_of(max + 1)).only(port.into());
+        let error = bench.send(port.into(), &datagram_of(max + 1)).mtu_error(port.into());
         assert_eq!(error[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
         let non_ip = non_ip_frame(port, endpoint_number, max + 1);
         assert_eq!(bench.send(port.into(), &non_ip).dropped, ["too_big"]);

@@ -99,7 +99,7 @@ fn gso_packet_stays_whole_for_a_port_with_offload() {
     let mut bench = Bench::new();
     let (frame, offload) = (tcp(0, 1, 60_000), tcp4_gso(1_448, 34));
     assert_eq!(bench.send_with(0, &frame, offload).sent, [(1, frame.clone(), offload)]);
-    let error = bench.send_with(0, &frame, tcp4_gso(1_461, 34)).only(0);
+    let error = bench.send_with(0, &frame, tcp4_gso(1_461, 34)).mtu_error(0);
     assert_eq!(too_big::reported_mtu(&error, &frame), 1_500, "its segments are too long");
 }
 
@@ -115,7 +115,7 @@ fn gso_packet_is_segmented_for_a_port_without_offload() {
         payload.extend_from_slice(tcp_payload(segment));
     }
     assert_eq!(payload, frame[54..]);
-    let error = bench.send_with(1, &frame, tcp4_gso(1_461, 34)).only(1);
+    let error = bench.send_with(1, &frame, tcp4_gso(1_461, 34)).mtu_error(1);
     assert_eq!(too_big::reported_mtu(&error, &frame), 1_500);
 }
 

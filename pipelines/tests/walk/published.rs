@@ -250,7 +250,7 @@ fn replies_use_the_clients_latest_next_hop() {
 #[test]
 fn ingress_host_sends_icmp_too_big_for_packets_above_the_tunnel_mtu() {
     let too_long = with_dont_fragment(request(VTEP, UDP, &[7; 1_472]));
-    let icmp_reply = ingress_host(&[(70, 1)]).relay(&too_long);
+    let icmp_reply = ingress_host(&[(70, 1)]).receive(&too_long).mtu_error(UNDERLAY.0);
     assert_eq!((&icmp_reply[..6], quoted(&icmp_reply)[0]), (&ROUTER.0[..], CLIENT));
     assert_eq!(icmp_reply[30..34], too_long[26..30], "it is for the client");
 }

@@ -340,7 +340,7 @@ fn too_big_error_quotes_the_packet_before_dnat() {
     let mut bench = bench().and(|tables| (1..=2).for_each(|port| tables.set_mtu(port, 1_280)));
     for vip in [VIPS[0], VIPS[1]] {
         let frame = request(1_000, vip, TCP, &[7; 1_300]);
-        let error = bench.send(0, &frame).only(0);
+        let error = bench.send(0, &frame).mtu_error(0);
         let quote = Icmp::parse(&error).body;
         assert!(quote == &frame[14..14 + quote.len()], "{vip}");
     }

@@ -53,7 +53,7 @@ fn ipv4_sender_gets_an_error_with_or_without_df() {
             frame
         };
         assert_eq!(bench.send(0, &frame_of_len(1_450)).only(2), frame_of_len(1_450));
-        let error = bench.send(0, &frame_of_len(1_451)).only(0);
+        let error = bench.send(0, &frame_of_len(1_451)).mtu_error(0);
         assert_eq!(reported_mtu(&error, &frame_of_len(1_451)), 1_450);
         assert_eq!((error.len(), &error[26..30]), (14 + 576, &V4_GATEWAY[..]));
     }
@@ -67,7 +67,7 @@ fn ipv6_sender_gets_packet_too_big() {
     for (source, gateway) in [(v6(0), V6_GATEWAY), (link_local, gateway)] {
         assert_eq!(bench.send(0, &ipv6_datagram(0, 2, source, 1_450)).ports(), [2]);
         let frame = ipv6_datagram(0, 2, source, 1_451);
-        let error = bench.send(0, &frame).only(0);
+        let error = bench.send(0, &frame).mtu_error(0);
         assert_eq!(reported_mtu(&error, &frame), 1_450);
         assert_eq!((error.len(), &error[22..38]), (14 + 1_280, &gateway[..]));
     }
@@ -77,10 +77,10 @@ fn ipv6_sender_gets_packet_too_big() {
 fn too_big_error_uses_the_destination_as_source_if_there_is_no_gateway() {
     let mut bench = bench().and(|tables| tables.segment_mut(SECURED).gateway = None);
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
-    let error = bench.send(0, &frame).only(0);
+    let error = bench.send(0, &frame).mtu_error(0);
     assert_eq!((reported_mtu(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
     let frame = ipv6_datagram(0, 2, v6(0), 1_451);
-    let error = bench.send(0, &frame).only(0);
+    let error = bench.send(0, &frame).mtu_error(0);
     assert_eq!((reported_mtu(&error, &frame), &error[22..38]), (1_450, &v6(2)[..]));
 }
 
@@ -102,7 +102,7 @@ fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
     assert_eq!(bench.send_with(1, &frame, tcp4_gso(1_410, 34)).sent.len(), 43);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_411, 34));
     assert_eq!(outcome.sent[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
-    let error = outcome.only(1);
+    let error = outcome.mtu_error(1);
     assert_eq!(reported_mtu(&error, &frame), 1_450);
     assert_eq!(bytes_at(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
 }
@@ -111,7 +111,7 @@ fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
 fn too_big_error_is_truncated_to_the_ingress_mtu() {
     let mut bench = bench().and(|tables| tables.set_mtu(0, 257));
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
-        let error = bench.send(0, &frame).only(0);
+        let error = bench.send(0, &frame).mtu_error(0);
         assert_eq!((reported_mtu(&error, &frame), error.len()), (1_450, 14 + 257));
     }
 }
@@ -123,6 +123,24 @@ fn packet_above_the_tunnel_mtu_gets_an_icmp_error_from_the_local_switch() {
         assert_eq!(bench.send(0, &max_frame).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
         assert_eq!(bench.reported_mtu(0, &too_long), 1_450);
     }
+}
+
+#[test]
+fn a_network_that_fragments_passes_packets_up_to_its_own_mtu_into_tunnels() {
+    let mut bench = Bench::with(overlay_over_v4).and(|tables| {
+        let network = tables.port_mut(HOST_STACK.0);
+        network.bars = network.bars.with(pipelines::tables::Features::FRAGMENTS, true);
+        tables.set_mtu(2, 1_450);
+    });
+    for (max_frame, too_long) in datagrams(70, 1_500).into_iter().zip(datagrams(70, 1_501)) {
+        for frame in [tagged(&max_frame, &[0x8100]), max_frame] {
+            assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[50..], frame);
+            let run = [(frame.clone(), Offload::PLAIN), (frame, Offload::PLAIN)];
+            bench.send_batch(0, &run).assert_ports(&[UNDERLAY.0; 2], &[]);
+        }
+        assert_eq!(bench.reported_mtu(0, &too_long), 1_500);
+    }
+    assert_eq!(bench.reported_mtu(0, &datagrams(2, 1_500)[0]), 1_450, "not a tunnel");
 }
 
 /// Inner tags take up room in the outer packet.
@@ -147,7 +165,7 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
 fn too_big_error_for_a_remote_sender_uses_the_destination_as_source() {
     let mut bench = Bench::with(overlay_over_v4).and(|tables| tables.set_mtu(1, 1_400));
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
-    let error = &bench.relay(&vxlan_from(PEERS[0], &frame))[50..];
+    let error = &bench.receive_from_peer(&frame).mtu_error(UNDERLAY.0)[50..];
     assert_eq!((reported_mtu(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
 }
 

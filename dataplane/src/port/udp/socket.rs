@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use netdev::sockopt::{deafen, never_fragment};
+use netdev::sockopt::{allow_fragments, deafen, never_fragment};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
 
 use super::system;
+use crate::wire::esp;
 
 /// The options for opening the sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,6 +71,22 @@ impl Sockets {
         let receive_fd = sockets.next()?;
         let send_fds = Vec::from_iter(sockets);
         (!send_fds.is_empty()).then_some(Self { local, receive_fd, send_fds })
+    }
+
+    /// Lets the kernel fragment the datagrams that exceed the path MTU.
+    ///
+    /// # Errors
+    /// [`Error::System`].
+    pub fn allow_fragments(&self) -> Result<(), Error> {
+        // The receive socket of the ESP port transmits too. That of VXLAN may be a TAP.
+        let esp_socket = (self.local.port() == esp::UDP_PORT).then_some(&self.receive_fd);
+        let mut sockets = self.send_fds.iter().chain(esp_socket);
+        let result = sockets.try_for_each(|socket| allow_fragments(socket, self.local.is_ipv4()));
+        result.map_err(|source| Error::System {
+            address: self.local,
+            step: "IP_MTU_DISCOVER",
+            source,
+        })
     }
 }
 

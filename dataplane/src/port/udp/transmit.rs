@@ -31,6 +31,9 @@ const MAX_GSO_SEGMENTS: usize = 64;
 /// needs only one changes throughput by less than 3 %.
 const MAX_BATCH_BYTES: usize = 65_000;
 
+/// The UDP payload that fits the minimum MTU of IPv6.
+const MIN_PATH_PAYLOAD: usize = 1232;
+
 /// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
 /// It does not use `MSG_ZEROCOPY`. Between veths that is 5 to 10 % slower, because the receiving
 /// side copies instead (`skb_orphan_frags_rx`). On a NIC it would save a copy, but slots would have
@@ -124,7 +127,8 @@ impl Sender {
     }
 
     /// Retries a failed message as single datagrams where that may help. Routes and devices without
-    /// GSO return `EINVAL` or `EIO`; after `EMSGSIZE`, the shorter last datagram may still fit.
+    /// GSO return `EINVAL` or `EIO`. Datagrams above the MTU give `EMSGSIZE`, or `EINVAL` in older
+    /// kernels; singly they may be fragmented, or the shorter last one may fit.
     #[cold]
     fn send_without_gso(
         &mut self,
@@ -133,10 +137,11 @@ impl Sender {
         error: Errno,
         refused: &mut Refused,
     ) {
-        let lacks_gso = matches!(error, Errno::INVAL | Errno::IO);
-        if !message.is_batch() || !(lacks_gso || error == Errno::MSGSIZE) {
+        if !message.is_batch() || !matches!(error, Errno::INVAL | Errno::IO | Errno::MSGSIZE) {
             return count_failure(refused, message_counts(message), error);
         }
+        let fits_any_path = message.segment_size <= MIN_PATH_PAYLOAD;
+        let lacks_gso = error == Errno::IO || error == Errno::INVAL && fits_any_path;
         for payload in message.datagrams() {
             let datagram = Message { payloads: &[IoSlice::new(payload)], ..*message };
             match system::send(self.sockets[socket].as_fd(), &[datagram]) {

@@ -1,5 +1,6 @@
 //! Inbound security associations (SAs), and their table by SPI.
 
+use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,7 +9,9 @@ use dataplane::aead::{Cipher, Key};
 use dataplane::counters::Counter;
 use dataplane::drops::Reason;
 use dataplane::ids::{PortId, Spi, WorkerId};
+use dataplane::time::Nanos;
 
+use super::source::LastSource;
 use super::window::{self, Window};
 use crate::drops;
 use crate::tables::exact;
@@ -36,6 +39,7 @@ pub struct Inbound {
     owner_worker: AtomicU16,
     packets: Counter,
     bytes: Counter,
+    source: LastSource,
 }
 
 const NO_OWNER: u16 = 0;
@@ -43,10 +47,10 @@ const NO_OWNER: u16 = 0;
 impl Inbound {
     /// Creates an unused SA with extended sequence numbers and the default anti-replay window.
     pub fn new(spi: Spi, key: Key, peer: PortId) -> Self {
-        let (packets, bytes) = Default::default();
+        let (packets, bytes, source) = Default::default();
         let window = Window::new(window::DEFAULT_SIZE);
         let owner_worker = AtomicU16::new(NO_OWNER);
-        Self { spi, peer, extended: true, key, window, owner_worker, packets, bytes }
+        Self { spi, peer, extended: true, key, window, owner_worker, packets, bytes, source }
     }
 
     /// Switches to 32-bit sequence numbers, for peers without ESN.
@@ -79,6 +83,17 @@ impl Inbound {
         self.window.top()
     }
 
+    /// Makes the SA record its [last source](Self::last_source), for a peer behind NAT.
+    pub fn track_source(&self) {
+        self.source.is_enabled.store(true, Relaxed);
+    }
+
+    /// When the authentic packet with the highest sequence number arrived, and from where. Replayed
+    /// and late packets do not count (RFC 7296, 2.23), nor does ESP without UDP.
+    pub fn last_source(&self) -> Option<(Nanos, SocketAddr)> {
+        self.source.read()
+    }
+
     /// Exports the owner, the counters and the window, for the SA with the same key that takes over
     /// in a hot restart.
     pub fn progress(&self) -> Vec<u64> {
@@ -99,6 +114,19 @@ impl Inbound {
     #[inline(always)]
     pub(crate) fn key(&self) -> &Key {
         &self.key
+    }
+
+    #[inline(always)]
+    pub(crate) fn tracks_source(&self) -> bool {
+        self.source.is_enabled.load(Relaxed)
+    }
+
+    /// Records the source of a packet that was just [accepted](Self::accept), if it has advanced
+    /// the window. `low` is the sequence number in its header.
+    pub(crate) fn record_source(&self, low: u32, address: Ipv6Addr, port: u16, now: Nanos) {
+        if self.top() & u64::from(u32::MAX) == u64::from(low) {
+            self.source.record(address, port, now);
+        }
     }
 
     /// The full sequence number for the low 32 bits in a header, if it passes the replay check.

@@ -3,7 +3,8 @@
 //! | shared state | writer | reader | freed |
 //! |---|---|---|---|
 //! | [`Outbound`]: sequence number, bytes | its worker in the [`OutboundSet`] | control | with the last snapshot that has it |
-//! | [`Inbound`]: window, counters | the owning worker | control | likewise |
+//! | [`Outbound`]: the port for NAT traversal | control | its worker | likewise |
+//! | [`Inbound`]: window, counters, last source | the owning worker | control | likewise |
 //! | [`Inbound`]: the owner | workers, by compare-and-swap | workers | likewise |
 //!
 //! Sequence numbers are stored with the key and not in the worker's state: the counter lives as
@@ -11,6 +12,7 @@
 
 mod inbound;
 mod outbound;
+mod source;
 mod window;
 
 pub use inbound::{Inbound, Table};

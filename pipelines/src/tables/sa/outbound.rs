@@ -1,10 +1,13 @@
 //! Outbound security associations (SAs): key, sequence number and byte count.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
+use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::aead::{Cipher, Key};
 use dataplane::counters::Counter;
 use dataplane::ids::{Spi, WorkerId};
+use dataplane::wire::esp;
 
 use super::Aad;
 
@@ -25,6 +28,8 @@ pub struct Outbound {
     pub tunnel: bool,
     /// The UDP encapsulation of ESP, if it is used.
     pub in_udp: Option<UdpEncap>,
+    /// The destination port for [NAT traversal](Self::traverse_nat), or zero.
+    nat_port: AtomicU16,
     key: Key,
     first_iv: u64,
     /// The sequence number of the last packet, zero before the first.
@@ -47,8 +52,18 @@ impl Outbound {
     /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been
     /// used with `key`.
     pub fn new(spi: Spi, key: Key, first_iv: u64) -> Self {
-        let (last_seq, bytes) = Default::default();
-        Self { spi, extended: true, tunnel: false, in_udp: None, key, first_iv, last_seq, bytes }
+        let (nat_port, last_seq, bytes) = Default::default();
+        Self {
+            spi,
+            extended: true,
+            tunnel: false,
+            in_udp: None,
+            nat_port,
+            key,
+            first_iv,
+            last_seq,
+            bytes,
+        }
     }
 
     /// Switches to 32-bit sequence numbers, for peers without ESN.
@@ -66,11 +81,26 @@ impl Outbound {
         Self { in_udp: Some(ports), ..self }
     }
 
+    /// Sends from UDP port 4500 to `peer_port` from now on, so that one NAT mapping serves both
+    /// directions (RFC 3948, 2.1). It has no effect without UDP encapsulation.
+    pub fn traverse_nat(&self, peer_port: u16) {
+        self.nat_port.store(peer_port, Relaxed);
+    }
+
+    /// The UDP ports of the next packet.
+    #[inline(always)]
+    pub(crate) fn udp_ports(&self) -> Option<UdpEncap> {
+        self.in_udp.map(|ports| match self.nat_port.load(Relaxed) {
+            0 => ports,
+            destination_port => UdpEncap { source_port: esp::UDP_PORT, destination_port },
+        })
+    }
+
     /// Creates an unused SA with the same parameters and another key.
     #[must_use]
     pub fn with_key(&self, key: Key) -> Self {
-        let Self { spi, extended, tunnel, in_udp, .. } = *self;
-        Self { extended, tunnel, in_udp, ..Self::new(spi, key, 0) }
+        let Self { spi, extended, tunnel, .. } = *self;
+        Self { extended, tunnel, in_udp: self.udp_ports(), ..Self::new(spi, key, 0) }
     }
 
     /// The SA's cipher.
