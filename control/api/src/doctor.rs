@@ -140,6 +140,11 @@ pub(crate) fn daemon_setup(daemon: &Daemon) -> Setup {
         peer.path_mtu =
             status.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
         peer.unreachable = status.reason;
+        let paths = switch.peer_paths();
+        peer.address = paths.address(model_peer).unwrap_or(peer.address);
+        let is_passive =
+            paths.negotiated_path(model_peer.id).is_some_and(|path| path.path().is_passive);
+        peer.key_exchange = peer.key_exchange.filter(|_| !is_passive);
     }
     setup
 }

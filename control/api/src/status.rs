@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Liveness;
+use config::PeerAddress;
 use config::container::{CNI_PREFIX, PODMAN_PREFIX};
 use daemon::Daemon;
 use diagnostics::containers::Labels;
@@ -143,6 +144,14 @@ impl Status {
                 self.problems.push(check.fail(reason, "run `heddle doctor` here and there"));
             }
         }
+        for peer in daemon.switch().inventory.model().peers.values() {
+            self.problems.extend(address_problem(daemon, peer));
+            if let Some(fault) = daemon.switch().tunnel_fault(peer.id) {
+                let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
+                self.problems
+                    .push(Check::new("tunnel", &peer.spec.name).fail(fault.to_string(), fix));
+            }
+        }
         for peer in show::keys::View::of(daemon).peers {
             if let Some(failure) = peer.failure {
                 self.problems.push(
@@ -172,6 +181,34 @@ impl Status {
 
 /// By endpoint name.
 type PublishedPorts = BTreeMap<String, BTreeSet<String>>;
+
+/// Reports a peer whose address is not known, or whose host name no longer resolves.
+fn address_problem(daemon: &Daemon, peer: &model::Peer) -> Option<Check> {
+    let switch = daemon.switch();
+    let config = switch.inventory.model().dynamic_peers().get(&peer.spec.name)?;
+    let is_known = switch.peer_paths().address(peer).is_some();
+    let check = Check::new("peer", &config.name);
+    let PeerAddress::Name(name) = &config.address else {
+        let fix = "start heddle there, and allow the key exchange's TCP port on this host";
+        return (!is_known).then(|| check.fail("has no address, and has not connected", fix));
+    };
+    let fix = "correct its `address`, or the name's records";
+    match daemon.lookup_error(name) {
+        Some(error) if is_known => {
+            Some(check.warn(
+                format!("`{name}` does not resolve, so its last address is used: {error}"),
+                fix,
+            ))
+        }
+        Some(error) => Some(check.fail(format!("`{name}` does not resolve: {error}"), fix)),
+        None => (!is_known).then(|| {
+            check.fail(
+                format!("`{name}` has no unused address of the underlay's IP version yet"),
+                fix,
+            )
+        }),
+    }
+}
 
 fn engines(model: &Model) -> Vec<String> {
     let engines = [(PODMAN_PREFIX, "Podman"), (CNI_PREFIX, "a CNI runtime")].into_iter();

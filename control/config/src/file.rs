@@ -19,8 +19,8 @@ use crate::underlay::encryption::{ENCRYPTION, Encryption};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
 use crate::{
-    NETWORK, NetworkConfig, ObjectValidator, PEER, PORT, Peer, PortConfig, REMOTE, Remote, SERVICE,
-    ServiceConfig,
+    NETWORK, NetworkConfig, ObjectValidator, PEER, PORT, PeerConfig, PortConfig, REMOTE, Remote,
+    SERVICE, ServiceConfig,
 };
 
 /// Maximum size of a configuration file.
@@ -48,7 +48,7 @@ pub struct Configuration {
     /// The cluster listen address and manager addresses.
     pub cluster: Cluster,
     /// Static peers, in file order.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerConfig>,
     /// Static SAs, in file order.
     pub sas: Vec<Sa>,
     /// Networks, in file order.
@@ -287,7 +287,8 @@ pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Configura
     }
     // The order matters: each kind of object may refer to the kinds read before it. Services
     // precede ports, which must not use VIPs.
-    config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
+    config.peers =
+        reader.read_all(RootKeys::peer, PeerConfig::read, ObjectValidator::add_peer_config);
     reader.table_names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);
     config.networks = reader.read_all(

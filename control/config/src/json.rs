@@ -10,8 +10,8 @@ use crate::policy::Policy;
 use crate::port::keys::POLICY_KEYS;
 use crate::port::selectors::ApiKeys;
 use crate::{
-    Container, ENDPOINT, NETWORK, NetworkConfig, PEER, Peer, PortConfig, Problem, REMOTE, Remote,
-    SERVICE, Schema, Service, ServiceConfig,
+    Container, ENDPOINT, NETWORK, NetworkConfig, PEER, PeerConfig, PortConfig, Problem, REMOTE,
+    Remote, SERVICE, Schema, Service, ServiceConfig,
 };
 
 impl NetworkConfig {
@@ -43,7 +43,7 @@ impl Container {
     }
 }
 
-impl Peer {
+impl PeerConfig {
     /// Reads a peer from an API body: JSON with the keys of `[[peer]]`.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &PEER, Self::read)

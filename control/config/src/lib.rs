@@ -31,9 +31,9 @@
 //! positions, and keys don't match fields (one list of subnets is four keys).
 //!
 //! Other programs are meant to read configurations with [`Configuration`]. It holds a
-//! [`HostConfig`], [`NetworkConfig`]s, [`PortConfig`]s and [`ServiceConfig`]s, which have every key.
-//! [`Config`], [`Host`], [`Network`], [`Port`] and [`Service`] are released types that cannot gain a
-//! field.
+//! [`HostConfig`], [`NetworkConfig`]s, [`PortConfig`]s, [`PeerConfig`]s and [`ServiceConfig`]s, which
+//! have every key. [`Config`], [`Host`], [`Network`], [`Port`], [`Peer`] and [`Service`] are released
+//! types that cannot gain a field.
 #![forbid(unsafe_code)]
 
 pub mod container;
@@ -94,6 +94,7 @@ pub use released::file::Routings;
 pub use released::file::{Config, ConfigFile};
 pub use released::host::Host;
 pub use released::network::{Network, default_mac, gateway_mac, mac_seed};
+pub use released::peer::Peer;
 pub use released::port::{Access, Guest, Port};
 pub use released::routing::{NetworkDefinition, Routing};
 pub use released::validator::Step;
@@ -103,7 +104,7 @@ pub use service::health::{Check, Health};
 pub use service::keys::SERVICE;
 pub use service::{Service, ServiceConfig};
 pub use underlay::encryption::{Encryption, KEY_EXCHANGE_PORT, KeyPolicy};
-pub use underlay::peer::{BadFingerprint, Fingerprint, PEER, Peer};
+pub use underlay::peer::{BadFingerprint, Fingerprint, PEER, PeerAddress, PeerConfig};
 pub use underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};
 pub use underlay::{Transport, Underlay};
 pub use validator::ObjectValidator;

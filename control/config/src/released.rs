@@ -7,6 +7,7 @@
 pub(crate) mod file;
 pub(crate) mod host;
 pub(crate) mod network;
+pub(crate) mod peer;
 pub(crate) mod port;
 pub(crate) mod routing;
 #[cfg(test)]

@@ -255,7 +255,7 @@ impl Kind {
             if problems.is_empty() { Ok(()) } else { Err(problems) }
         };
         let validation = match self {
-            Self::Peer => config::Peer::from_json(body).map(drop),
+            Self::Peer => config::PeerConfig::from_json(body).map(drop),
             Self::Network => {
                 NetworkConfig::from_json(body).and_then(|spec| check_acl(&spec.policy))
             }

@@ -114,6 +114,17 @@ impl Daemon {
         self.local.keys.report_usage(self.switch());
     }
 
+    /// Sends keepalives, and follows the peers whose addresses change. Call it once a second. It
+    /// fails when a worker is gone or stuck.
+    pub fn maintain_peers(&mut self) -> Result<(), SwitchError> {
+        self.local.maintain_peers(&mut self.cluster.state)
+    }
+
+    /// Why the last lookup of a peer's host name has failed, if it has.
+    pub fn lookup_error(&self, host_name: &str) -> Option<&str> {
+        self.local.peer_names.error(host_name)
+    }
+
     /// Stores which peers have the most traffic, so that the next start negotiates their keys
     /// first. Call it every few seconds.
     pub fn record_busy_peers(&mut self) {

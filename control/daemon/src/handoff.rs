@@ -15,9 +15,10 @@ use cluster::records::{DataRecord, EndpointRecord, FailingBackend, Item, Records
 use config::HostConfig;
 use config::units::Size;
 use keys::KeyMaterial;
-use model::IdTable;
+use model::{IdTable, ResolvedNames};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use switch::nat_traversal::NegotiatedPath;
 use switch::plane::PlaneHandoff;
 use switch::sa::handoff::HandoffSa;
 use zeroize::Zeroizing;
@@ -43,6 +44,9 @@ pub struct HandoffState {
     pub(crate) associations: Vec<HandoffSa>,
     /// Discovered path MTUs, by the peer's port ID.
     pub(crate) mtus: BTreeMap<u16, u16>,
+    /// Negotiated paths with their NAT mappings, by the peer's port ID.
+    pub(crate) paths: BTreeMap<u16, NegotiatedPath>,
+    pub(crate) resolved_names: ResolvedNames,
     /// The service and backend names of failed health checks.
     pub(crate) failing: BTreeSet<(String, String)>,
     /// The cluster view that was last applied, without the gossip keys.

@@ -3,14 +3,15 @@
 
 mod busy_peers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::iter;
 use std::path::Path;
 
-use config::{Configuration, Direction, Fingerprint, Transport};
-use keys::{Batch, Identity, KeyingSpec, Peer, PeerId, Saved, Thread};
+use config::{Configuration, Direction, Fingerprint, PeerAddress, Transport};
+use keys::{Batch, Identity, KeyingConfig, KeyingSpec, Peer, PeerId, Reachability, Saved, Thread};
 use model::Model;
 use switch::Switch;
+use switch::nat_traversal::NegotiatedPath;
 use switch::sa::static_keys::StaticSa;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -26,7 +27,7 @@ pub(crate) struct KeyExchange {
     pub(crate) busy_peers: BusyPeers,
     /// Whether the thread confirms its SAs itself: see [`negotiate_early`](Self::negotiate_early).
     is_early: bool,
-    spec: KeyingSpec,
+    spec: KeyingConfig,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
     saved_state: Saved,
 }
@@ -89,16 +90,23 @@ impl KeyExchange {
     }
 
     /// Sends the thread the current peers and policy, if they have changed.
-    pub(crate) fn update(
-        &mut self,
-        config: &Configuration,
-        model: &Model,
-        static_sas: &[StaticSa],
-    ) {
-        let mut spec = keying_spec(config, model, static_sas);
+    pub(crate) fn update(&mut self, config: &Configuration, model: &Model, switch: &Switch) {
+        let mut spec = keying_spec(config, model, &switch.manual);
         self.busy_peers.move_to_front(&mut spec.peers);
+        let paths = switch.peer_paths();
+        let destinations =
+            paths.negotiated_paths().values().filter_map(NegotiatedPath::destination);
+        spec.hosts.extend(destinations.map(|destination| destination.ip()));
+        let reachability = |name: &String| match model.dynamic_peers().get(name) {
+            Some(peer) if peer.address == PeerAddress::Any => Reachability::AnyAddress,
+            _ if paths.is_cluster_member(name) => Reachability::Direct,
+            _ => Reachability::Unknown,
+        };
+        let by_port: HashMap<_, _> =
+            model.peers.iter().map(|(name, peer)| (peer.id, reachability(name))).collect();
+        let spec = KeyingConfig::new(spec, |peer| by_port[&peer.id.port]);
         if spec != self.spec {
-            self.thread.follow(spec.clone());
+            self.thread.configure(spec.clone());
             self.spec = spec;
         }
     }
@@ -135,7 +143,7 @@ pub(crate) fn keying_spec(
         // Without an encrypted network, the thread does not listen.
         address: address.filter(|address| !address.is_unspecified() && !encrypted_ids.is_empty()),
         port: config.encryption.port,
-        hosts: model.peers.values().map(|peer| peer.spec.address).collect(),
+        hosts: model.peers.values().filter_map(|peer| peer.spec.known_address()).collect(),
         peers: peers.collect(),
         policy,
         taken: inbound_sas.map(|sa| sa.spec.spi).collect(),

@@ -62,7 +62,7 @@ impl Kind {
                 })
             }
             Self::Peer => model.peers.get(name).map(|peer| {
-                let mut json = peer.spec.to_json();
+                let mut json = model.peer_config(peer).to_json();
                 json["origin"] = json!(peer.origin);
                 let networks = model.networks.values();
                 let peer_networks = networks.filter(|network| peer.segments.contains(&network.id));
@@ -169,7 +169,7 @@ impl Kind {
             Self::Network => return None,
             Self::Endpoint if old.into_iter().chain(new).any(is_guest) => return None,
             Self::Peer => {
-                let from_json = config::Peer::from_json;
+                let from_json = |body| config::PeerConfig::from_json(body).map(Arc::new);
                 Update::Peer { old: read(old, from_json)?, new: read(new, from_json)? }
             }
             Self::Endpoint => {

@@ -50,6 +50,7 @@ mod merge_patch;
 mod migration;
 mod names;
 mod path_probes;
+mod peer_names;
 pub mod plugin_data;
 mod port_conflicts;
 mod reconcile;

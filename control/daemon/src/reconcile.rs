@@ -7,6 +7,7 @@ mod apply;
 mod closing;
 mod guest_states;
 mod objects;
+mod peers;
 pub(crate) mod records;
 mod restore;
 mod underlay;
@@ -28,6 +29,7 @@ use switch::{Switch, SwitchError};
 
 use crate::data_path::SwarmAddresses;
 use crate::keys::KeyExchange;
+use crate::peer_names::PeerNames;
 use crate::shutdown::{ShutdownMode, ShutdownSignal};
 use crate::{Error, Kind};
 use records::PluginData;
@@ -77,6 +79,7 @@ pub(crate) struct LocalState {
     /// The services whose connections are being reset.
     closed: Vec<closing::ClosedServices>,
     pub(crate) keys: KeyExchange,
+    pub(crate) peer_names: PeerNames,
     plugin_data: PluginData,
     pub(crate) shutdown: Rc<ShutdownSignal>,
     pub(crate) released: crate::released::Views,
@@ -121,7 +124,7 @@ impl LocalState {
     }
 
     pub(crate) fn update_key_peers(&mut self) {
-        self.keys.update(&self.file, self.switch.inventory.model(), &self.switch.manual);
+        self.keys.update(&self.file, self.switch.inventory.model(), &self.switch);
     }
 
     /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the

@@ -101,6 +101,7 @@ impl Daemon {
             );
         }
         switch.restore_peer_state(sas, &inherited.mtus);
+        switch.restore_paths(inherited.paths);
         let identity = Identity::open(&config.host.state)?;
         let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;
         // In a hot restart, the old process would receive the packets of new SAs.
@@ -116,6 +117,7 @@ impl Daemon {
         }
         let state_dir = config.host.state.clone();
         let mut local = LocalState::new(config, store, &mut stored, switch, keys)?;
+        local.peer_names.resolved = inherited.resolved_names;
         cluster.import_records(&mut local, inherited.remote_records, inherited.services);
         if is_cold_start {
             cluster.load_record_cache(&mut local);

@@ -201,7 +201,11 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
         return None;
     }
     let version = Version::of(port.address?);
-    let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_EVALUATED_PEERS);
+    let peers = setup
+        .peers
+        .iter()
+        .map(|peer| Some(peer.address).filter(|ip| !ip.is_unspecified()))
+        .take(MAX_EVALUATED_PEERS);
     let sources = if setup.peers.is_empty() { vec![None] } else { peers.collect() };
     let outcome_from =
         |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);

@@ -107,13 +107,17 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
 async fn ping_all_peers(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     let echo_params = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
     let Some((source, first_peer)) = echo_params else { return HashMap::new() };
-    let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
+    let addresses = setup.peers.iter().map(|peer| peer.address);
+    let peers: Vec<_> = addresses.filter(|address| !address.is_unspecified()).collect();
     probes::ping_peers(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
 }
 
 impl ProbeResults<'_> {
     fn check_peer(&self, peer: &Peer) -> Vec<Check> {
         let new_check = |check| Check::new(check, &peer.name);
+        if peer.address.is_unspecified() {
+            return vec![new_check("peer").skip("its address is not known: see `heddle status`")];
+        }
         let gossip_check = |is_alive| match is_alive {
             true => new_check("gossip").ok("alive, as seen directly or through other members"),
             false => new_check("gossip").fail(

@@ -50,7 +50,8 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
         let header = vxlan::Header::new(path.network.vni.ok_or(Outcome::NoRoute)?);
         // The socket is connected, so that an ICMP error is reported by the next send.
         let socket = &senders[&path.peer.id];
-        socket.connect((path.peer.spec.address, local.port())).map_err(|_| Outcome::NoRoute)?;
+        let address = path.peer.spec.known_address().ok_or(Outcome::NoRoute)?;
+        socket.connect((address, local.port())).map_err(|_| Outcome::NoRoute)?;
         match socket.send(&[header.as_bytes(), &frame].concat()).map_err(|error| error.kind()) {
             Err(ErrorKind::ConnectionRefused) => Err(Outcome::Rejected),
             _ => Ok(()),

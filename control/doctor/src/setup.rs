@@ -317,8 +317,10 @@ fn peers_of(config: &Configuration, model: &Model) -> Vec<Peer> {
     let to_peer = |peer: &model::Peer| {
         let config::Peer { name, address, fingerprint, .. } = &peer.spec;
         let is_encrypted = !peer.segments.is_disjoint(&encrypted_networks);
-        let exchanges_keys =
-            is_encrypted && fingerprint.is_some() && !static_key_peers.contains(name);
+        let exchanges_keys = is_encrypted
+            && fingerprint.is_some()
+            && !address.is_unspecified()
+            && !static_key_peers.contains(name);
         Peer {
             name: name.clone(),
             address: *address,

@@ -6,6 +6,7 @@ mod peer_state;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use config::{FIRST_FOREIGN_SPI, Fingerprint, KeyPolicy};
@@ -14,7 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::message::Message;
 use super::secret::Secret;
-use super::{Command, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
+use super::{
+    Command, KeyExchangeError, KeyingConfig, PathEvent, Peer, PeerId, Reachability, Status, Usage,
+};
 use peer_state::PeerState;
 
 /// The timeout of a key exchange, from its first packet.
@@ -64,6 +67,8 @@ pub(crate) enum Action {
         commands: Vec<Command>,
         conn: Option<ConnectionId>,
     },
+    /// Pass an event to the control thread, in order with the SA commands.
+    Report(PeerId, PathEvent),
     /// Log that several key exchanges in a row have failed.
     LogFailure(Peer, KeyExchangeError),
     /// Log that the SAs have reached three quarters of their time, packet or byte limit.
@@ -108,7 +113,7 @@ struct Context {
     inbound_spis: HashSet<Spi>,
     /// The SPIs of other inbound SAs, such as static ones.
     reserved_spis: HashSet<Spi>,
-    has_address: bool,
+    address: Option<IpAddr>,
     last_conn_id: u64,
     connections: HashMap<ConnectionId, PeerId>,
     window: window::Window,
@@ -124,7 +129,7 @@ impl Keyring {
             policy: KeyPolicy::default(),
             inbound_spis: HashSet::new(),
             reserved_spis: HashSet::new(),
-            has_address: false,
+            address: None,
             last_conn_id: 0,
             connections: HashMap::new(),
             window: window::Window::new(),
@@ -154,14 +159,16 @@ impl Keyring {
         Saved { last: ConnectionId(self.cx.last_conn_id), peers }
     }
 
-    pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
+    pub(crate) fn configure(&mut self, spec: impl Into<KeyingConfig>, now: Duration) {
+        let spec = spec.into();
         self.cx.reserved_spis = spec.taken.iter().copied().collect();
-        let had_address = std::mem::replace(&mut self.cx.has_address, spec.address.is_some());
+        let had_address = std::mem::replace(&mut self.cx.address, spec.address).is_some();
         let old_policy = std::mem::replace(&mut self.cx.policy, spec.policy);
         let policy = spec.policy;
         let parameters_changed =
             (old_policy.cipher, old_policy.udp_encap) != (policy.cipher, policy.udp_encap);
-        let desired_peers: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
+        let desired_peers: BTreeMap<PeerId, &Peer> =
+            spec.peers.iter().map(|(p, _)| (p.id, p)).collect();
         let is_retained = |state: &PeerState| {
             let peer = desired_peers.get(&state.peer.id);
             peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
@@ -169,12 +176,13 @@ impl Keyring {
         for id in self.matching_peers(|state| !is_retained(state)) {
             self.remove_peer(id, now);
         }
-        let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
-        for peer @ &Peer { id, .. } in &spec.peers {
-            let Some(state) = self.peers.get(&id) else {
-                self.add_peer(*peer, now);
+        let needs_reschedule = old_policy != policy || had_address != spec.address.is_some();
+        for &(peer @ Peer { id, .. }, reachability) in &spec.peers {
+            let Some(state) = self.peers.get_mut(&id) else {
+                self.add_peer(peer, reachability, now);
                 continue;
             };
+            state.reachability = reachability;
             let has_moved = state.peer.address != peer.address;
             if has_moved {
                 self.update_peer(id, now, |state, cx| state.change_address(peer.address, cx));
@@ -198,6 +206,24 @@ impl Keyring {
         if let Some(&id) = self.cx.connections.get(&conn) {
             self.update_peer(id, now, |state, cx| state.handle_event(conn, event, cx));
         }
+    }
+
+    /// Records the source address of a connection that was just accepted.
+    pub(crate) fn set_source(&mut self, conn: ConnectionId, source: IpAddr) {
+        if let Some(state) = self.cx.connections.get(&conn).and_then(|id| self.peers.get_mut(id)) {
+            state.set_source(source);
+        }
+    }
+
+    /// Whether the peer with this fingerprint may connect from any address.
+    pub(crate) fn accepts_any_address(&self, fingerprint: &Fingerprint) -> bool {
+        let state = self.by_fingerprint.get(fingerprint).and_then(|id| self.peers.get(id));
+        state.is_some_and(|state| state.reachability == Reachability::AnyAddress)
+    }
+
+    /// Starts an exchange soon, also during a backoff, unless the peer is the one to start it.
+    pub(crate) fn request_rekey(&mut self, peer: PeerId, now: Duration) {
+        self.update_peer(peer, now, PeerState::request_rekey);
     }
 
     pub(crate) fn report_usage(&mut self, usage: Usage, now: Duration) {
@@ -250,12 +276,13 @@ impl Keyring {
         self.update_peer(id, now, |state, cx| state.reschedule(start_at, parameters_changed, cx));
     }
 
-    fn add_peer(&mut self, peer: Peer, now: Duration) {
+    fn add_peer(&mut self, peer: Peer, reachability: Reachability, now: Duration) {
         let start_at = self.reserve_handshake_time(now);
-        let state = match self.saved_peers.remove(&peer.fingerprint) {
+        let mut state = match self.saved_peers.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
             None => PeerState::new(peer, start_at),
         };
+        state.reachability = reachability;
         self.timers.insert((state.next_timeout(), peer.id));
         self.by_fingerprint.insert(peer.fingerprint, peer.id);
         self.peers.insert(peer.id, state);

@@ -40,6 +40,7 @@
 //! |---|---|
 //! | [`identity`] | the host's self-signed certificate and its fingerprint |
 //! | `tls`, `message` | the handshake, and the messages above |
+//! | `path` | NAT detection, and which host starts the exchanges |
 //! | `secret` | HKDF over the TLS exporter |
 //! | `keyring` | the state machine; a property test runs two over a lossy network, with restarts |
 //! | `thread` | sockets and timers |
@@ -53,6 +54,7 @@ pub mod fuzz;
 pub mod identity;
 mod keyring;
 mod message;
+mod path;
 mod secret;
 #[cfg(test)]
 mod testing;
@@ -71,6 +73,7 @@ use thiserror::Error;
 
 pub use identity::Identity;
 pub use keyring::Saved;
+pub use path::{KeyingConfig, Path, PathEvent, Reachability};
 pub use secret::KeyMaterial;
 pub use thread::{Batch, StartError, Thread};
 

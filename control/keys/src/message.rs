@@ -6,6 +6,8 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
+use crate::path::Addresses;
+
 /// The maximum total size of the messages read from one connection. Each message is one line with
 /// at most 255 SPIs.
 pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
@@ -43,6 +45,9 @@ pub(crate) struct SaParameters {
     /// Whether the host requests UDP encapsulation in both directions, because it accepts or
     /// receives no plain ESP.
     pub(crate) udp_encap: bool,
+    /// The addresses for NAT detection, if the host offers it. Released versions ignore them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) addresses: Option<Addresses>,
 }
 
 impl Message {
@@ -65,7 +70,7 @@ impl SaParameters {
     pub(crate) fn new(cipher: Cipher, workers: u8, lifetime: Duration) -> Self {
         let lifetime_ms =
             u64::try_from(lifetime.min(MAX_SA_LIFETIME).as_millis()).unwrap_or(u64::MAX);
-        Self { cipher, workers, lifetime_ms, udp_encap: false }
+        Self { cipher, workers, lifetime_ms, udp_encap: false, addresses: None }
     }
 
     pub(crate) fn workers(self) -> impl Iterator<Item = WorkerId> {

@@ -6,8 +6,9 @@
 //! | data plane commands and their confirmations | this thread, control | control, this thread |
 //! | accepted fingerprints | this thread | this thread, during handshakes |
 //!
-//! Connections from addresses that belong to no peer get a TLS alert and are not read. Each
-//! address may have a few handshakes in progress, for five seconds each; one more ends the oldest.
+//! Connections from addresses that belong to no peer get a TLS alert and are not read, unless a
+//! peer may connect from any address. Each peer's address may have a few handshakes in progress,
+//! and all others a few more together, for five seconds each; one more ends the oldest.
 //! After the handshake, a connection lasts as long as the exchange and a few kilobytes are read
 //! from it. Each peer has one exchange at a time.
 
@@ -33,10 +34,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::keyring::{Action, ConnectionId, Event, Host, Keyring, Saved};
 use super::message::{MAX_BYTES_PER_CONNECTION, Message};
 use super::tls::{self, Tls};
-use super::{Command, Identity, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
+use super::{
+    Command, Identity, KeyExchangeError, KeyingConfig, KeyingSpec, PathEvent, Peer, PeerId,
+    Reachability, Status, Usage,
+};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 4;
+const MAX_HANDSHAKES_FROM_UNKNOWN: usize = 64;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `bind` or `accept`. It is also the timeout of queries to the thread.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,12 +72,14 @@ pub struct Batch {
     pub peer: PeerId,
     /// The commands, in order.
     pub commands: Vec<Command>,
+    path_event: Option<PathEvent>,
     ack_to: Option<(ConnectionId, EventSender)>,
 }
 
 #[derive(Debug)]
 enum Request {
-    Configure(KeyingSpec),
+    Configure(KeyingConfig),
+    Rekey(PeerId),
     ReportUsage(Vec<Usage>),
     Status(SyncSender<Vec<Status>>),
     Save(SyncSender<Saved>),
@@ -108,6 +115,7 @@ impl Thread {
             listener: None,
             is_bind_error_logged: false,
             known_addresses: HashSet::new(),
+            accepts_unknown_addresses: false,
             connections: HashMap::new(),
             handshakes: BTreeMap::new(),
             events: unbounded_channel(),
@@ -124,7 +132,18 @@ impl Thread {
 
     /// Sets the desired peers, address and policy.
     pub fn follow(&self, spec: KeyingSpec) {
-        self.0.ask(Request::Configure(spec));
+        self.configure(KeyingConfig::from(&spec));
+    }
+
+    /// Like [`Thread::follow`], with peers that may be behind NAT.
+    pub fn configure(&self, config: KeyingConfig) {
+        self.0.ask(Request::Configure(config));
+    }
+
+    /// Starts an exchange with a peer within a few seconds, unless this host is
+    /// [passive](crate::Path::is_passive).
+    pub fn rekey(&self, peer: PeerId) {
+        self.0.ask(Request::Rekey(peer));
     }
 
     /// Reports the traffic counters of outbound SAs. Once every few seconds is enough.
@@ -171,7 +190,12 @@ impl Thread {
 impl Batch {
     /// A batch that reinstalls the SAs inherited from the previous process in a hot restart.
     pub fn inherited(peer: PeerId, commands: Vec<Command>) -> Self {
-        Self { peer, commands, ack_to: None }
+        Self { peer, commands, path_event: None, ack_to: None }
+    }
+
+    /// The event of a batch without commands.
+    pub fn path_event(&self) -> Option<PathEvent> {
+        self.path_event
     }
 
     /// Confirms that all data plane workers have applied this batch. The key exchange continues
@@ -191,6 +215,7 @@ struct KeyExchangeIo {
     listener: Option<TcpListener>,
     is_bind_error_logged: bool,
     known_addresses: HashSet<IpAddr>,
+    accepts_unknown_addresses: bool,
     connections: HashMap<ConnectionId, UnboundedSender<Message>>,
     /// Incoming connections that are not authenticated yet, with their source addresses.
     handshakes: BTreeMap<ConnectionId, IpAddr>,
@@ -223,7 +248,8 @@ impl KeyExchangeIo {
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Configure(spec) => self.configure(&spec),
+            Request::Configure(spec) => self.configure(spec),
+            Request::Rekey(peer) => self.keyring.request_rekey(peer, now()),
             Request::ReportUsage(usage) => {
                 usage.into_iter().for_each(|usage| self.keyring.report_usage(usage, now()))
             }
@@ -242,24 +268,38 @@ impl KeyExchangeIo {
         }
     }
 
-    fn configure(&mut self, spec: &KeyingSpec) {
+    fn configure(&mut self, spec: KeyingConfig) {
         if (self.address, self.port) != (spec.address, spec.port) {
             self.address = spec.address;
             self.port = spec.port;
             self.listener = None;
             self.is_bind_error_logged = false;
         }
-        self.tls.pin_fingerprints(spec.peers.iter().map(|peer| peer.fingerprint));
+        self.tls.pin_fingerprints(spec.peers.iter().map(|(peer, _)| peer.fingerprint));
+        self.accepts_unknown_addresses =
+            spec.peers.iter().any(|(_, reachability)| *reachability == Reachability::AnyAddress);
         self.known_addresses = spec.hosts.iter().copied().collect();
         self.keyring.configure(spec, now());
     }
 
     fn handle_event(&mut self, conn: ConnectionId, event: Event) {
-        self.handshakes.remove(&conn);
+        let source = self.handshakes.remove(&conn);
+        if let Event::Accepted(fingerprint, _) = &event
+            && !source.is_some_and(|source| {
+                self.known_addresses.contains(&source)
+                    || self.keyring.accepts_any_address(fingerprint)
+            })
+        {
+            self.connections.remove(&conn);
+            return;
+        }
         if let Event::Closed(_) = event {
             self.connections.remove(&conn);
         }
         self.keyring.handle_event(conn, event, now());
+        if let Some(source) = source {
+            self.keyring.set_source(conn, source);
+        }
     }
 
     fn execute_actions(&mut self) {
@@ -278,6 +318,12 @@ impl KeyExchangeIo {
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
             Action::Apply { peer, commands, conn } => self.send_batch(peer, commands, conn),
+            Action::Report(peer, event) => {
+                let batch =
+                    Batch { peer, commands: Vec::new(), path_event: Some(event), ack_to: None };
+                // This fails only after the control thread has exited.
+                let _ = self.batch_sender.send(batch);
+            }
             // A refusal is expected if the peer has no endpoint in the network, or has not learned
             // of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
@@ -308,7 +354,7 @@ impl KeyExchangeIo {
         }
         let ack_to = conn.map(|conn| (conn, self.events.0.clone()));
         // This fails only after the control thread has exited.
-        let _ = self.batch_sender.send(Batch { peer, commands, ack_to });
+        let _ = self.batch_sender.send(Batch { peer, commands, path_event: None, ack_to });
     }
 
     /// Binds the key exchange port if it is not bound yet. A failure does not affect outgoing
@@ -347,9 +393,10 @@ impl KeyExchangeIo {
         });
     }
 
-    /// Starts the TLS handshake of an incoming connection, if it comes from a peer's address.
+    /// Starts the TLS handshake of an incoming connection, if a peer may have its address.
     fn accept_handshake(&mut self, stream: TcpStream, from: IpAddr) {
-        if !self.known_addresses.contains(&from) {
+        let is_known = self.known_addresses.contains(&from);
+        if !is_known && !self.accepts_unknown_addresses {
             tracing::debug!(%from, "key exchange connection refused: not a peer's address");
             // The write cannot block, because the socket is non-blocking and its send buffer is
             // empty. An error is ignored.
@@ -358,10 +405,14 @@ impl KeyExchangeIo {
         }
         // At the limit, the oldest handshake is closed instead of the new one, so that other
         // clients at a peer's address cannot block the peer.
-        let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
-        let count = pending.clone().count();
-        let oldest = pending.map(|(conn, _)| *conn).next();
-        if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {
+        let oldest_at_limit = |limit: usize, counts: &dyn Fn(&IpAddr) -> bool| {
+            let pending = || self.handshakes.iter().filter(|(_, address)| counts(address));
+            pending().next().map(|(conn, _)| *conn).filter(|_| pending().count() >= limit)
+        };
+        let is_unknown = |address: &IpAddr| !is_known && !self.known_addresses.contains(address);
+        let oldest = oldest_at_limit(MAX_HANDSHAKES_PER_ADDRESS, &|address| *address == from)
+            .or_else(|| oldest_at_limit(MAX_HANDSHAKES_FROM_UNKNOWN, &is_unknown));
+        if let Some(oldest) = oldest {
             self.handshakes.remove(&oldest);
             self.connections.remove(&oldest);
         }

@@ -178,7 +178,7 @@ fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt:
     }
     for peer in model.peers.values() {
         let count = remote_counts.get(&peer.id).copied().unwrap_or_default();
-        let config::Peer { name, address, .. } = &peer.spec;
+        let config::PeerConfig { name, address, .. } = model.peer_config(peer);
         writeln!(f, "  peer     {name} at {address}, {}", pluralise(count, "remote"))?;
     }
     for Sa { peer, direction, spi, cipher, key_file, .. } in sas {

@@ -7,9 +7,9 @@
 use std::sync::{Arc, LazyLock};
 
 use base::cow_map::Map;
-use config::{NetworkConfig, PortConfig, Selectors};
+use config::{NetworkConfig, PeerConfig, PortConfig, Selectors};
 
-use crate::{Endpoint, Model, Network};
+use crate::{Endpoint, Model, Network, Peer};
 
 impl Model {
     /// The keys of a network, with the resolved MTU. An unknown network has the defaults.
@@ -26,6 +26,17 @@ impl Model {
     /// The keys of all local endpoints, by name.
     pub fn port_configs(&self) -> &Map<String, Arc<PortConfig>> {
         &self.port_configs
+    }
+
+    /// The keys of a peer. Its `spec` has the address that a host name resolves to instead.
+    pub fn peer_config(&self, peer: &Peer) -> PeerConfig {
+        let config = self.dynamic_peers.get(&peer.spec.name);
+        config.map_or_else(|| PeerConfig::from(&peer.spec), |config| (**config).clone())
+    }
+
+    /// The keys of the peers that have a host name or no address, by name.
+    pub fn dynamic_peers(&self) -> &Map<String, Arc<PeerConfig>> {
+        &self.dynamic_peers
     }
 
     /// The networks whose key `peers` names a peer.

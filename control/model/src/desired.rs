@@ -3,10 +3,12 @@
 mod guests;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use config::{
-    Configuration, NetworkConfig, OUTSIDE, ObjectValidator, Outside, PortConfig, Problem,
+    Configuration, NetworkConfig, OUTSIDE, ObjectValidator, Outside, PeerConfig, PortConfig,
+    Problem,
 };
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -16,6 +18,9 @@ use super::{GuestStates, Origin};
 use crate::access::{RemoteIdentity, remote_key};
 use crate::released::View;
 pub(crate) use guests::DesiredGuest;
+
+/// The addresses of the peers' host names.
+pub type ResolvedNames = BTreeMap<String, Vec<IpAddr>>;
 
 /// An object created at run time, in its stored form: its API body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,7 +95,8 @@ pub struct Desired {
     pub(crate) guest_states: GuestStates,
     pub(crate) learns_guest_addresses: bool,
     pub(crate) underlay: Option<config::Underlay>,
-    pub(crate) peers: Vec<(Origin, config::Peer)>,
+    pub(crate) peers: Vec<(Origin, PeerConfig)>,
+    pub(crate) resolved_names: ResolvedNames,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
     /// Whether the remotes are those of the current model, instead of `remotes`.
     pub(crate) keeps_remotes: bool,
@@ -134,7 +140,7 @@ impl Desired {
             desired.set_underlay(underlay.clone());
         }
         for peer in &config.peers {
-            record_skip(&peer.name, desired.add_peer(Origin::File, peer.clone()));
+            record_skip(&peer.name, desired.insert_peer(Origin::File, peer.clone()));
         }
         for sa in &config.sas {
             record_skip(&sa.peer, desired.validator.add_sa(sa));
@@ -219,7 +225,7 @@ impl Desired {
     fn add_object(&mut self, object: &Stored) -> Result<(), Vec<Problem>> {
         let body = object.body().clone();
         match object {
-            Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
+            Stored::Peer(_) => self.insert_peer(Origin::Api, PeerConfig::from_json(body)?),
             Stored::Network(_) => self.insert_network(Origin::Api, NetworkConfig::from_json(body)?),
             Stored::Endpoint(_) => {
                 self.add_port_or_guest(Origin::Api, Arc::new(PortConfig::from_json(body)?))
@@ -297,9 +303,12 @@ impl Desired {
 
     /// Adds a peer.
     pub fn add_peer(&mut self, origin: Origin, peer: config::Peer) -> Result<(), Vec<Problem>> {
-        self.validator.add_peer(&peer)?;
-        self.peers.push((origin, peer));
-        Ok(())
+        self.insert_peer(origin, PeerConfig::from(&peer))
+    }
+
+    /// Sets the addresses of the peers' host names. Any other name counts as unresolved.
+    pub fn set_resolved_names(&mut self, names: ResolvedNames) {
+        self.resolved_names = names;
     }
 
     /// Adds a remote, after its network and its peer.
@@ -329,6 +338,12 @@ impl Desired {
     ) -> Result<(), Vec<Problem>> {
         self.validator.add_service_config(&service)?;
         self.services.push((origin, service));
+        Ok(())
+    }
+
+    fn insert_peer(&mut self, origin: Origin, peer: PeerConfig) -> Result<(), Vec<Problem>> {
+        self.validator.add_peer_config(&peer)?;
+        self.peers.push((origin, peer));
         Ok(())
     }
 

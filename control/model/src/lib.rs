@@ -63,12 +63,12 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 use config::service::BackendTarget;
-use config::{NetworkConfig, OUTSIDE, Outside, PortConfig, ServiceConfig};
+use config::{NetworkConfig, OUTSIDE, Outside, PeerConfig, PortConfig, ServiceConfig};
 use dataplane::ids::{PortId, SegmentId};
 
 pub use address_index::{AddressIndex, EndpointRef};
 pub use avoidance::Avoidance;
-pub use desired::{Desired, Skipped, Stored};
+pub use desired::{Desired, ResolvedNames, Skipped, Stored};
 pub use diff::Change;
 pub use endpoint::Endpoint;
 pub use guest::{Guest, GuestState, GuestStates, Location};
@@ -117,6 +117,8 @@ pub struct Model {
     port_configs: Map<String, Arc<PortConfig>>,
     /// All keys of each of `services`, likewise.
     service_configs: Map<String, Arc<ServiceConfig>>,
+    /// All keys of those `peers` that have a host name or no address, likewise.
+    dynamic_peers: Map<String, Arc<PeerConfig>>,
     guests: Arc<BTreeMap<String, Guest>>,
     /// The key `host.learn_guest_addresses`.
     learns_guest_addresses: bool,

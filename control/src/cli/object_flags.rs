@@ -1,8 +1,6 @@
 //! The flags of networks, endpoints, peers, remotes and services, and their mapping to API
 //! requests. The doc comments of the fields are the `--help` text.
 
-use std::net::IpAddr;
-
 use api::show::Topic;
 use clap::Args;
 use client::service_flags::ServiceKeys;
@@ -86,6 +84,10 @@ pub(super) struct NetworkKeys {
     /// Learn MAC addresses from the overlay's static peers. Default: false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     learning: Option<bool>,
+    /// Let the kernel fragment the overlay's outer packets, so that its MTU can be 1500. Default:
+    /// false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    fragment: Option<bool>,
     /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
     /// subnet gets one from the cluster's pools.
     #[arg(long, value_name = "PREFIX")]
@@ -222,9 +224,10 @@ pub(super) struct EndpointKeys {
 
 #[derive(Debug, Args, Serialize)]
 pub(super) struct PeerKeys {
-    /// The peer's underlay address.
+    /// The peer's underlay address or host name. Without it, a peer with a fingerprint may connect
+    /// from any address.
     #[arg(long)]
-    address: Option<IpAddr>,
+    address: Option<String>,
     /// The peer's certificate fingerprint: sha256: followed by 64 hex digits.
     #[arg(long)]
     fingerprint: Option<String>,

@@ -259,6 +259,7 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
         tracing::error!(%error, "expired addresses could not be stored");
     }
     daemon.switch_mut().maintain()?;
+    daemon.maintain_peers()?;
     daemon.maintain_guests();
     daemon.maintain_cluster();
     daemon.report_node_info();

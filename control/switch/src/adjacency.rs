@@ -10,13 +10,14 @@ use dataplane::aead::{Cipher, Key};
 use dataplane::ids::{MacAddr, PortId, Spi};
 use dataplane::wire::esp;
 use ipnet::IpNet;
-use keys::{Command, KeyMaterial, PeerId, Sa, Usage};
+use keys::{Command, KeyMaterial, Path, PeerId, Sa, Usage};
 use model::Model;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use protocols::nexthop::{Hop, PeerRoute};
 
 use crate::host_routes::HostRoutes;
+use crate::nat_traversal::NegotiatedPath;
 use crate::sa::end::{SaEnd, Secret};
 use crate::sa::installed::{StaticSas, vector_at, wrap};
 use crate::sa::negotiated::NegotiatedSas;
@@ -51,6 +52,7 @@ pub struct PeerPaths {
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated_sas: BTreeMap<PortId, NegotiatedSas>,
+    negotiated_paths: BTreeMap<PortId, NegotiatedPath>,
     /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with
     /// those keys are installed.
     inherited_ivs: InitialIvs,
@@ -156,6 +158,7 @@ impl PeerPaths {
             cluster_peers: self.cluster_peers.clone(),
             links: self.links.clone(),
             mtus: self.mtus.clone(),
+            negotiated_paths: self.negotiated_paths.clone(),
             negotiated_sas: negotiated_sas.collect(),
             ..Self::default()
         }
@@ -263,6 +266,56 @@ impl PeerPaths {
         if negotiated_sas.is_empty() {
             self.negotiated_sas.remove(&peer.port);
         }
+        self.update_path(peer.port, |_, _| {});
+    }
+
+    /// The address that a peer's packets are sent to; `None` while it is not known.
+    pub fn address(&self, peer: &model::Peer) -> Option<IpAddr> {
+        let destination = self.negotiated_path(peer.id).and_then(NegotiatedPath::destination);
+        destination.map(|destination| destination.ip()).or(peer.spec.known_address())
+    }
+
+    /// Whether a peer is a member of this host's cluster.
+    pub fn is_cluster_member(&self, name: &str) -> bool {
+        self.cluster_peers.contains(name)
+    }
+
+    /// The paths that key exchanges with static peers have found.
+    pub fn negotiated_paths(&self) -> &BTreeMap<PortId, NegotiatedPath> {
+        &self.negotiated_paths
+    }
+
+    /// The path that the last key exchange with a static peer has found.
+    pub fn negotiated_path(&self, peer: PortId) -> Option<&NegotiatedPath> {
+        self.negotiated_paths.get(&peer)
+    }
+
+    pub(crate) fn negotiated_sas(&self, peer: PortId) -> Option<&NegotiatedSas> {
+        self.negotiated_sas.get(&peer)
+    }
+
+    pub(crate) fn set_path(&mut self, peer: PortId, path: Option<Path>) {
+        let old = self.negotiated_paths.remove(&peer);
+        self.negotiated_paths.extend(path.map(|path| (peer, NegotiatedPath::new(path, old))));
+        self.update_path(peer, |_, _| {});
+    }
+
+    pub(crate) fn restore_path(&mut self, peer: PortId, path: NegotiatedPath) {
+        self.negotiated_paths.insert(peer, path);
+    }
+
+    /// Changes a peer's negotiated path, if it has one, and applies that to its SAs.
+    pub(crate) fn update_path(
+        &mut self,
+        peer: PortId,
+        change: impl FnOnce(&mut NegotiatedPath, &NegotiatedSas),
+    ) {
+        if let Some((path, sas)) =
+            self.negotiated_paths.get_mut(&peer).zip(self.negotiated_sas.get(&peer))
+        {
+            change(path, sas);
+            path.configure(sas);
+        }
     }
 
     /// The traffic counters of the negotiated SAs.
@@ -294,6 +347,7 @@ impl PeerPaths {
     pub fn remove(&mut self, peer: PortId) {
         self.static_sas.remove(&peer);
         self.negotiated_sas.remove(&peer);
+        self.negotiated_paths.remove(&peer);
         self.mtus.remove(&peer);
         if let Some(hops) = &mut self.peer_routes {
             hops.remove(&peer);

@@ -122,7 +122,7 @@ impl Switch {
                 }
                 Change::UnderlayRemoved(underlay) => {
                     self.ports.detach(&self.plane, underlay.id)?;
-                    self.peers.pmtu.update(model);
+                    self.peers.pmtu.update(model, &self.peers.paths);
                 }
                 _ => {}
             }

@@ -27,7 +27,7 @@ const THRESHOLD: u64 = 8 * DROP_WEIGHT;
 const CAPACITY: u64 = 60;
 
 /// Drops that do not indicate a fault of the receiving port.
-const EXPECTED: [Reason; 22] = [
+const EXPECTED: [Reason; 23] = [
     // The configuration asks for them.
     drops::DENIED,
     drops::ISOLATED,
@@ -38,6 +38,8 @@ const EXPECTED: [Reason; 22] = [
     drops::PUNT_LIMIT,
     drops::CLIENT_LIMIT,
     engine::OVER_LIMIT,
+    // Path MTU discovery causes them.
+    drops::MTU_EXCEEDED,
     // The frame has no receiver here.
     drops::HAIRPIN,
     drops::RESERVED_GROUP,

@@ -1,10 +1,11 @@
-//! The switch's part of a hot restart: path MTUs, IVs of static keys and port counters.
+//! The switch's part of a hot restart: path MTUs, NAT mappings, IVs of static keys and port counters.
 
 use std::collections::BTreeMap;
 
 use dataplane::ids::PortId;
 use keys::{Direction, Sa};
 
+use crate::nat_traversal::NegotiatedPath;
 use crate::plane::{SavedCounters, saved_counters};
 use crate::sa::handoff::HandoffSa;
 use crate::{Switch, SwitchError};
@@ -22,6 +23,24 @@ impl Switch {
             Some(((PortId(sa.peer), spi), (material, sa.first_iv)))
         });
         self.peers.paths.inherit_ivs(ivs.collect());
+    }
+
+    /// Restores the negotiated paths from the old process, before the first plan.
+    pub fn restore_paths(&mut self, paths: BTreeMap<u16, NegotiatedPath>) {
+        for (peer, path) in paths {
+            self.peers.paths.restore_path(PortId(peer), path);
+        }
+    }
+
+    /// Discards the inherited paths of the peers that no longer negotiate keys.
+    pub fn retain_paths(&mut self, peers: &[keys::Peer]) {
+        let mut ports = self.peers.paths.negotiated_paths().clone();
+        for peer in peers {
+            ports.remove(&peer.id.port);
+        }
+        for port in ports.into_keys() {
+            self.peers.paths.set_path(port, None);
+        }
     }
 
     /// Discards the IVs inherited from the old process, so that static keys installed later start

@@ -11,6 +11,7 @@
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
+//! | [`nat_traversal`], [`keepalive`] | the current address of a peer behind NAT; keepalives, and tunnels that do not work |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `lan_services` | the next hops of external backends, and announcements of VIPs |
 //! | `service_removal` | resets a service's connections ahead of its removal |
@@ -47,11 +48,13 @@ mod health;
 pub mod host_network;
 mod host_routes;
 pub mod isolation;
+pub mod keepalive;
 mod lan_services;
 mod link_states;
 pub mod loops;
 mod lower_devices;
 mod multicast;
+pub mod nat_traversal;
 mod next_hops;
 mod parents;
 mod path_mtu;

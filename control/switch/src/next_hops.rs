@@ -46,7 +46,7 @@ impl NextHopTracker {
             self.close();
             return leave_to_sockets(paths);
         };
-        let has_started = self.start(underlay, model);
+        let has_started = self.start(underlay, model, paths);
         let changes = has_started.and_then(|has_started| Ok((has_started, self.take_changes()?)));
         let (has_started, changes) = changes.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot resolve next hops");
@@ -70,7 +70,7 @@ impl NextHopTracker {
         }
         let peers = changes.iter().map(|(peer, _)| *peer).collect();
         for (peer, route) in changes {
-            log_reachability(model, peer, &route);
+            log_reachability(model, paths, peer, &route);
             paths.set(peer, route);
         }
         if is_reset { Rerouted::All } else { Rerouted::Peers(peers) }
@@ -95,10 +95,17 @@ impl NextHopTracker {
         self.routes.insert(peer, route.clone());
     }
 
-    pub(crate) fn add_peers<'p>(&mut self, peers: impl IntoIterator<Item = &'p Arc<Peer>>) {
+    pub(crate) fn add_peers<'p>(
+        &mut self,
+        peers: impl IntoIterator<Item = &'p Arc<Peer>>,
+        paths: &PeerPaths,
+    ) {
         if let Some((_, monitor)) = &mut self.monitor {
             for peer in peers {
-                monitor.set(peer.id, peer.spec.address);
+                match paths.address(peer) {
+                    Some(address) => monitor.set(peer.id, address),
+                    None => monitor.remove(peer.id),
+                }
             }
         }
     }
@@ -122,7 +129,12 @@ impl NextHopTracker {
     }
 
     /// Starts monitoring routes on this underlay. Returns false if it already does.
-    fn start(&mut self, underlay: &Underlay, model: &Model) -> Result<bool, netlink::Error> {
+    fn start(
+        &mut self,
+        underlay: &Underlay,
+        model: &Model,
+        paths: &PeerPaths,
+    ) -> Result<bool, netlink::Error> {
         let local_endpoint = (underlay.spec.device.clone(), underlay.address);
         if self.monitor.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local_endpoint) {
             return Ok(false);
@@ -130,7 +142,7 @@ impl NextHopTracker {
         self.close();
         let monitor = FibMonitor::open(local_endpoint.0.clone(), vec![local_endpoint.1])?;
         self.monitor = Some((local_endpoint, monitor));
-        self.add_peers(model.peers.values());
+        self.add_peers(model.peers.values(), paths);
         Ok(true)
     }
 
@@ -178,10 +190,10 @@ pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer>
     Some(&model.peers.values().find(|peer| peer.id == port)?.spec)
 }
 
-fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
-    let Some(spec) = peer_by_port(model, peer) else { return };
-    let peer = &spec.name;
-    let address = spec.address;
+fn log_reachability(model: &Model, paths: &PeerPaths, port: PortId, route: &PeerRoute) {
+    let Some(peer) = model.peers.values().find(|peer| peer.id == port) else { return };
+    let Some(address) = paths.address(peer) else { return };
+    let peer = &peer.spec.name;
     match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),
         Err(NextHopError::Nowhere(netlink::route::NoRoute::NoRoute)) => {

@@ -6,9 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use model::{Model, Underlay};
+use model::{Model, Peer, Underlay};
 use protocols::pmtu::{Options, Prober, Timing};
 
+use crate::adjacency::PeerPaths;
 use crate::plane::{Plane, sum};
 
 /// Holds the path MTU prober while the underlay has an address.
@@ -24,7 +25,7 @@ type LocalEndpoint = (IpAddr, u16);
 
 impl PmtuTracker {
     /// Starts, stops or updates the prober for the model's underlay and peers.
-    pub(crate) fn update(&mut self, model: &Model) {
+    pub(crate) fn update(&mut self, model: &Model, paths: &PeerPaths) {
         let has_address = |underlay: &&Arc<Underlay>| !underlay.address.is_unspecified();
         let Some(underlay) = model.underlay.as_ref().filter(has_address) else {
             self.prober = None;
@@ -33,9 +34,18 @@ impl PmtuTracker {
         self.start_prober(underlay);
         if let Some((_, prober)) = &self.prober {
             prober.set_mtu(underlay.mtu.bytes());
-            for peer in model.peers.values() {
-                prober.insert(peer.id, peer.spec.address);
-            }
+        }
+        for peer in model.peers.values() {
+            self.update_peer(peer, paths);
+        }
+    }
+
+    /// Probes the path to a peer's current address.
+    pub(crate) fn update_peer(&self, peer: &Peer, paths: &PeerPaths) {
+        match (self.prober(), paths.address(peer)) {
+            (Some(prober), Some(address)) => prober.insert(peer.id, address),
+            (Some(prober), None) => prober.remove(peer.id),
+            (None, _) => {}
         }
     }
 

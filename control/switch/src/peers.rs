@@ -2,14 +2,18 @@
 //! without a change to the model. SA rekeying reaches the workers here.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
-use keys::{Batch, PeerId};
-use model::{Change, Model};
+use keys::{Batch, PathEvent, PeerId};
+use model::{Change, Model, Peer};
+use protocols::guest::notice::Notice;
 use protocols::pmtu::PathChange;
 
 use crate::adjacency::{PeerPaths, Rerouted};
+use crate::keepalive::Keepalives;
+use crate::nat_traversal::NegotiatedPath;
 use crate::next_hops::{NextHopTracker, peer_by_port};
 use crate::path_mtu::PmtuTracker;
 use crate::plane::{Device, Plane, Ports};
@@ -21,6 +25,7 @@ pub(crate) struct PeerTracker {
     pub(crate) paths: PeerPaths,
     pub(crate) next_hops: NextHopTracker,
     pub(crate) pmtu: PmtuTracker,
+    pub(crate) keepalives: Keepalives,
     was_underlay_open: bool,
 }
 
@@ -57,13 +62,66 @@ impl Switch {
         let has_peer =
             |batch: &Batch| model.peers.values().any(|peer| PeerId::from(&**peer) == batch.peer);
         let batches: Vec<_> = batches.into_iter().filter(has_peer).collect();
+        let ports: BTreeSet<_> = batches.iter().map(|batch| batch.peer.port).collect();
+        let peers = model.peers.values().filter(|peer| ports.contains(&peer.id));
+        let old_addresses =
+            Vec::from_iter(peers.map(|peer| (peer, self.peers.paths.address(peer))));
         for batch in &batches {
+            if let Some(PathEvent::Negotiated(path)) = batch.path_event() {
+                self.peers.paths.set_path(batch.peer.port, path);
+            }
             self.peers.paths.apply_sa_commands(batch.peer, &batch.commands);
         }
-        let peers = batches.iter().map(|batch| batch.peer.port).collect();
-        self.peers.publish(&mut self.plane, model, &Rerouted::Peers(peers))?;
-        batches.into_iter().for_each(Batch::published);
+        let mut rerouted = Rerouted::Peers(ports);
+        for (peer, old_address) in old_addresses {
+            if self.peers.paths.address(peer) != old_address {
+                rerouted = rerouted.union(self.peers.move_peer(&self.ports, model, peer));
+            }
+        }
+        self.peers.publish(&mut self.plane, model, &rerouted)?;
+        for batch in batches {
+            self.notify_peer(&batch);
+            batch.published();
+        }
         Ok(())
+    }
+
+    /// Moves the tunnel to a peer behind NAT to the source of its newest packet.
+    pub(crate) fn follow_peer(&mut self, port: PortId) -> Result<(), SwitchError> {
+        let model = self.inventory.model();
+        let destination =
+            |paths: &PeerPaths| paths.negotiated_path(port).and_then(NegotiatedPath::destination);
+        let Some((old, underlay)) = destination(&self.peers.paths).zip(model.underlay.as_ref())
+        else {
+            return Ok(());
+        };
+        self.peers.paths.update_path(port, |path, sas| {
+            path.follow(sas.inbound().filter_map(|sa| sa.last_source()), underlay.address);
+        });
+        let Some(new) = destination(&self.peers.paths).filter(|new| *new != old) else {
+            return Ok(());
+        };
+        let Some(peer) = model.peers.values().find(|peer| peer.id == port) else { return Ok(()) };
+        tracing::info!(peer = peer.spec.name, address = %new, "peer behind NAT has a new mapping");
+        if new.ip() == old.ip() {
+            return Ok(());
+        }
+        let rerouted = self.peers.move_peer(&self.ports, model, peer);
+        self.peers.publish(&mut self.plane, model, &rerouted)
+    }
+
+    /// Asks a peer for new keys, or shows it this host's NAT mapping once those are installed.
+    fn notify_peer(&self, batch: &Batch) {
+        let port = batch.peer.port;
+        let is_behind_nat =
+            self.peers.paths.negotiated_path(port).is_some_and(|path| path.path().is_behind_nat);
+        let is_outbound =
+            |command: &keys::Command| matches!(command, keys::Command::InstallOutbound(_));
+        if batch.path_event() == Some(PathEvent::RekeyDue) {
+            self.send_notice(port, &Notice::RekeyRequest);
+        } else if is_behind_nat && batch.commands.iter().any(is_outbound) {
+            self.send_notice(port, &Notice::Keepalive);
+        }
     }
 }
 
@@ -74,7 +132,7 @@ impl PeerTracker {
         let port = model.underlay.as_ref().and_then(|underlay| ports.port(underlay.id));
         let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
         if is_open && !self.was_underlay_open && self.pmtu.prober().is_none() {
-            self.pmtu.update(model);
+            self.pmtu.update(model, &self.paths);
         }
         self.was_underlay_open = is_open;
     }
@@ -83,24 +141,39 @@ impl PeerTracker {
     pub(crate) fn apply_changes(&mut self, changes: &[Change], model: &Model) {
         // A prober that failed to open its sockets may succeed now.
         if self.pmtu.prober().is_none() {
-            self.pmtu.update(model);
+            self.pmtu.update(model, &self.paths);
         }
         for change in changes {
             match change {
                 Change::UnderlayAdded(_) | Change::UnderlayChanged { .. } => {
-                    self.next_hops.add_peers(model.peers.values());
-                    self.pmtu.update(model);
+                    self.next_hops.add_peers(model.peers.values(), &self.paths);
+                    self.pmtu.update(model, &self.paths);
                 }
                 Change::PeerAdded(peer) | Change::PeerChanged { new: peer, .. } => {
-                    self.next_hops.add_peers([peer]);
-                    self.pmtu.prober().inspect(|prober| prober.insert(peer.id, peer.spec.address));
+                    if let Change::PeerChanged { old, .. } = change
+                        && old.spec.address != peer.spec.address
+                        && let Some(address) = peer.spec.known_address()
+                    {
+                        self.paths.update_path(peer.id, |path, _| path.move_to(address));
+                    }
+                    self.next_hops.add_peers([peer], &self.paths);
+                    self.pmtu.update_peer(peer, &self.paths);
                 }
                 _ => {}
             }
         }
     }
 
+    /// Resolves the next hops and probes the path of a peer whose address has changed.
+    pub(crate) fn move_peer(&mut self, ports: &Ports, model: &Model, peer: &Arc<Peer>) -> Rerouted {
+        self.next_hops.add_peers([peer], &self.paths);
+        self.pmtu.update_peer(peer, &self.paths);
+        let rerouted = self.next_hops.resolve(ports, model, &mut self.paths);
+        rerouted.union(Rerouted::Peers(BTreeSet::from([peer.id])))
+    }
+
     pub(crate) fn remove(&mut self, peer: PortId) {
+        self.keepalives.remove(&peer);
         self.next_hops.remove(peer);
         self.pmtu.prober().inspect(|prober| prober.remove(peer));
         self.paths.remove(peer);

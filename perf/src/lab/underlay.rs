@@ -4,7 +4,7 @@
 //! checksums, and drops what it has no room for. To resemble hardware, by default the sending side
 //! has its offloads disabled and gets a qdisc, and the receiving side has GRO enabled.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddrV4};
 
 use ipnet::IpNet;
 use netdev::{ethtool, netlink};
@@ -241,6 +241,27 @@ impl Fabric {
     /// If the underlay has no routers.
     pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<()> {
         self.routers[host].with_device(CORE_DEVICE, |netlink, index| netlink.set_mtu(index, mtu))
+    }
+
+    /// Puts a host behind NAT without a forwarded port. Its router translates its packets to the
+    /// address of `public`, which must be in 198.51.100.0/24, and UDP port 4500 to its port. A
+    /// call with another port discards all earlier mappings.
+    ///
+    /// # Panics
+    /// If the underlay has no routers.
+    pub fn set_nat(&self, host: usize, public: SocketAddrV4) -> Result<()> {
+        let (address, port) = (public.ip(), public.port());
+        self.routers[host].run("ip", &format!("address replace {address}/32 dev {CORE_DEVICE}"))?;
+        // A new conntrack zone has none of the earlier entries.
+        self.routers[host].load_nft_rules(&format!(
+            "add table ip site; delete table ip site; table ip site {{ \
+             chain zones {{ type filter hook prerouting priority -300; ct zone set {port}; }}; \
+             chain filter {{ type filter hook forward priority 0; \
+             iifname {CORE_DEVICE} ct state != {{ established, related }} drop; }}; \
+             chain sources {{ type nat hook postrouting priority 100; \
+             iifname {EDGE_DEVICE} udp sport 4500 snat to {public}; \
+             iifname {EDGE_DEVICE} snat to {address}; }}; }}"
+        ))
     }
 
     /// Partitions the underlay into these hosts and all others. An empty list heals the partition.

@@ -12,6 +12,7 @@ const TWO_CARDS_PAGE: &str = "docs/guide/two-cards.md";
 const LINK_PAGE: &str = "docs/guide/encrypted-link.md";
 const MEASURING_PAGE: &str = "docs/guide/measuring.md";
 const BALANCER_PAGE: &str = "docs/guide/balancer.md";
+const SITE_PAGE: &str = "docs/guide/site-link.md";
 const VIP_PAGE: &str = "docs/guide/vip.md";
 
 #[test]
@@ -20,6 +21,8 @@ fn the_pages_show_the_example_files() {
         (README, "two-cards"),
         (TWO_CARDS_PAGE, "two-cards"),
         (LINK_PAGE, "link-a"),
+        (SITE_PAGE, "site-server"),
+        (SITE_PAGE, "site-office"),
         (VIP_PAGE, "vip"),
         (BALANCER_PAGE, "balancer"),
     ] {
@@ -79,6 +82,56 @@ fn tcp_passes_the_link_between_two_lans_encrypted() {
     let report: Value = host_a.run("heddle show sas --json").parse().unwrap();
     let bytes = report["sas"].as_array().unwrap().iter().map(|sa| sa["bytes"].as_u64().unwrap());
     assert!(bytes.sum::<u64>() > 588_895, "{report}");
+}
+
+/// The server's name resolves only after the start, and later to another address.
+#[test]
+fn full_size_packets_pass_the_link_to_an_office_behind_nat() {
+    let testbed = Testbed::<Lan<4>>::lan();
+    testbed.add_cable([(0, "eth1"), (2, "eth1")]);
+    testbed.add_cable([(1, "eth1"), (3, "eth1")]);
+    let [server, office, _, desktop] = &testbed.hosts;
+    testbed.router.sh("ip address add 10.0.0.1/24 dev lan");
+    for (name, value) in
+        [("ip_forward", "1"), ("conf/all/send_redirects", "0"), ("conf/lan/send_redirects", "0")]
+    {
+        testbed.router.set_sysctl(&format!("ipv4/{name}"), value);
+    }
+    testbed.router.nft(
+        "table ip nat { chain sources { type nat hook postrouting priority 100; \
+         ip saddr 10.0.0.0/24 ip daddr 192.0.2.0/24 masquerade random; }; }",
+    );
+    office.run(
+        "ip address flush dev eth0 && ip address add 10.0.0.2/24 dev eth0 && \
+         ip route add default via 10.0.0.1 && rm -f /etc/resolv.conf /etc/hosts && \
+         echo nameserver 10.0.0.1 > /etc/resolv.conf",
+    );
+    let resolve_to = |address: &str| {
+        office
+            .run(&format!("printf '%s server.example.com\\n' 2001:db8::11 {address} > /etc/hosts"))
+    };
+    let page = read(SITE_PAGE)
+        .replace("FINGERPRINT_A", &server.run("heddle fingerprint"))
+        .replace("FINGERPRINT_B", &office.run("heddle fingerprint"));
+    let (start, traffic) = page.split_once("\n## Use it").unwrap();
+    assert_eq!(run_page(&testbed.hosts, start), [6]);
+    office.retry("heddle status | grep 'server.example.com. does not resolve'");
+    resolve_to("192.0.2.11");
+    assert_eq!(run_page(&testbed.hosts, traffic), [3, 2]);
+    for host in [server, office] {
+        // The LAN's frames were dropped while the link was down, which `status` reports until
+        // others pass.
+        wait_until("the drops are no longer reported", || {
+            desktop.run("busybox ping -c 1 -s 1472 198.51.100.13");
+            String::from_utf8_lossy(&host.try_run("heddle status").stdout).contains("Nothing needs")
+        });
+        assert_healthy(host, "site.toml");
+        assert!(!host.run("heddle show drops").contains("mtu_exceeded"));
+    }
+
+    server.run("ip address flush dev eth0 && ip address add 192.0.2.21/24 dev eth0");
+    resolve_to("192.0.2.21");
+    desktop.retry("busybox ping -c 1 -W 1 -s 1472 198.51.100.13");
 }
 
 #[test]

@@ -256,4 +256,5 @@ fn two_lans_are_linked_with_encryption_from_files_alone() {
     for address in Plan::addresses_of(1, 12) {
         wait_until("a full-size ping passes", || left.ping(address, 1, 1452).lost() == 0);
     }
+    client.wait_for_drops("mtu_exceeded", 1);
 }

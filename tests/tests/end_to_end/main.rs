@@ -104,6 +104,7 @@ mod services;
 mod shared_nic;
 mod shared_subnet;
 mod shared_target;
+mod sites;
 mod small_host;
 mod soak;
 mod stacks;

@@ -103,6 +103,7 @@ impl View {
             let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {
                 overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted)
             });
+            let mtu = mtu.filter(|mtu| !spec.fragment || *mtu > spec.mtu);
             Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, Origin::Cluster, 0) }
         });
         let mut networks: Vec<_> = networks.chain(unjoined_networks).collect();

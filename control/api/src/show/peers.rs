@@ -23,7 +23,7 @@ pub struct View {
 pub struct Peer {
     /// The peer's name.
     pub name: String,
-    /// The peer's underlay address.
+    /// The underlay address that the peer's packets are sent to; `-` while it is not known.
     pub address: String,
     /// Networks in which the peer has endpoints.
     pub networks: Vec<String>,
@@ -65,7 +65,9 @@ impl View {
             Peer {
                 networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
                 endpoints: remote_count(peer),
-                reason: row.reason.or_else(|| blocked_tunnels(model.peer_avoidance(&row.name)?)),
+                reason: (row.reason)
+                    .or_else(|| blocked_tunnels(model.peer_avoidance(&row.name)?))
+                    .or_else(|| Some(format!("the tunnel {}", switch.tunnel_fault(peer.id)?))),
                 ..row
             }
         };
@@ -126,11 +128,14 @@ pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
     let underlay = switch.inventory.model().underlay.as_ref();
     let reason = match underlay.and_then(|underlay| Some(&switch.ports.port(underlay.id)?.device)) {
         Some(Device::Waiting { reason, .. }) => Some(format!("underlay not ready: {reason}")),
+        _ if switch.peer_paths().address(peer).is_none() => {
+            Some("its address is not known".to_owned())
+        }
         _ => route.and_then(|route| Some(route.as_ref().err()?.to_string())),
     };
     Peer {
         name: peer.spec.name.clone(),
-        address: peer.spec.address.to_string(),
+        address: or_dash(switch.peer_paths().address(peer)),
         mtu: switch.plane.tables().port(peer.id).mtu.bytes(),
         path: switch.prober().and_then(|prober| prober.status(peer.id)),
         next_hops: route.and_then(|route| Some(route.as_ref().ok()?.len())),

@@ -7,7 +7,7 @@
 //! | workers, `host` | raised scheduling priority | I/O on open file descriptors |
 //! | `names`, `proxy`, `pulse` | none | the same, and sockets |
 //! | `keys` | binding ports below 1024 | the same |
-//! | `cluster` | the same | the same, and files and threads |
+//! | `cluster`, `resolver` | the same | the same, and files and threads |
 //!
 //! Every thread may lock memory, because all memory is locked. Threads share that memory, so this
 //! does not isolate them from each other; it limits what a bug in a parser of untrusted input can

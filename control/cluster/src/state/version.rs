@@ -14,7 +14,7 @@
 //! |---|---|
 //! | 2 | the [catalog](super::catalog) |
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
-//! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network |
+//! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network; the network key `fragment` |
 
 use std::collections::BTreeMap;
 
@@ -34,8 +34,8 @@ pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
 /// cannot join a network that has one.
 pub const NETWORK_KEYS_VERSION: u32 = 3;
 
-/// The version since which hosts parse all forms of access rules. An older host would keep a
-/// network's previous rules.
+/// The version since which hosts parse all forms of access rules, and know the key `fragment`. An
+/// older host would keep a network's previous settings.
 const RULE_SYNTAX_VERSION: u32 = 4;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
@@ -88,7 +88,7 @@ fn min_version_for_op(op: &AllocRequest) -> u32 {
 /// The protocol version that a host needs for a network's settings, as JSON text.
 pub fn min_version_for_network(settings: &str) -> u32 {
     let values: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
-    if config::policy::has_extended_syntax(&values["acl"]) {
+    if config::policy::has_extended_syntax(&values["acl"]) || values.get("fragment").is_some() {
         RULE_SYNTAX_VERSION
     } else if has_version_3_keys(settings) {
         NETWORK_KEYS_VERSION
@@ -203,6 +203,7 @@ mod tests {
         let settings =
             [r#"{"acl":"deny any"}"#, r#"{"peers":[]}"#, r#"{"peers":[],"acl":["reject"]}"#];
         assert_eq!(settings.map(min_version_for_network), [1, 3, 4]);
+        assert_eq!(min_version_for_network(r#"{"fragment":true}"#), 4);
     }
 
     #[test]

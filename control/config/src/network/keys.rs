@@ -153,6 +153,11 @@ keys! {
     /// `anti_spoof = false`. An overlay with a LAN port learns without either.
     learning: bool = BOOLEAN, default: false,
         json: Self::learning.unless_default(network.learning);
+    /// Let the kernel [fragment an overlay's outer packets](overlays.md#fragmentation), so that
+    /// `mtu` may exceed what the underlay carries; auto is then at least 1500. The underlay uses UDP
+    /// sockets.
+    fragment: bool = BOOLEAN, default: false,
+        json: Self::fragment.unless_default(network.fragment);
     /// DNS settings.
     dns: Table = table(&DNS), json: network.dns.to_json();
     /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the

@@ -96,6 +96,8 @@ pub struct NetworkConfig {
     pub peers: Vec<String>,
     /// Whether MAC addresses are learned from static peers.
     pub learning: bool,
+    /// Whether an overlay's outer packets may be fragmented.
+    pub fragment: bool,
 }
 
 /// A network's driver.
@@ -171,6 +173,7 @@ impl NetworkConfig {
             swarm_subnet: fields.get(Keys::swarm_subnet),
             peers: fields.list(Keys::peers),
             learning: fields.get(Keys::learning),
+            fragment: fields.get(Keys::fragment),
             direct_routing: fields.get(Keys::direct_routing),
             trusted_devices: fields.list(Keys::trusted_devices),
             accept_mark: fields.explicit(Keys::accept_mark),

@@ -35,7 +35,8 @@ impl Overlay {
     /// Reads the overlay keys, which are errors with any other driver.
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver, mtu: Option<Mtu>) -> Option<Self> {
         if driver != Driver::Overlay {
-            let overlay_keys = ["vni", "unknown_neighbor", "encrypted", "peers", "learning"];
+            let overlay_keys =
+                ["vni", "unknown_neighbor", "encrypted", "peers", "learning", "fragment"];
             fields.require_driver(&overlay_keys, driver.keyword(), "overlay");
             return None;
         }

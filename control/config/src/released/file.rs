@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::{
     Access, Cluster, Configuration, Encryption, Guest, Host, HostConfig, Network, NetworkConfig,
-    NetworkDefinition, Outside, Peer, Port, PortConfig, Remote, Report, Routing, Sa, Service,
-    ServiceConfig, Underlay,
+    NetworkDefinition, Outside, Peer, PeerConfig, Port, PortConfig, Remote, Report, Routing, Sa,
+    Service, ServiceConfig, Underlay,
 };
 
 /// The part of a [`Configuration`] that [`Host`], [`Network`] and [`Port`] can hold.
@@ -23,7 +23,7 @@ pub struct Config {
     pub encryption: Encryption,
     /// The cluster listen address and manager addresses.
     pub cluster: Cluster,
-    /// Static peers, in file order.
+    /// The static peers that have an IP address, in file order.
     pub peers: Vec<Peer>,
     /// Static SAs, in file order.
     pub sas: Vec<Sa>,
@@ -105,7 +105,7 @@ impl From<&Configuration> for Config {
             outside: config.outside.clone(),
             encryption: config.encryption,
             cluster: config.cluster.clone(),
-            peers: config.peers.clone(),
+            peers: config.peers.iter().filter_map(PeerConfig::to_peer).collect(),
             sas: config.sas.clone(),
             networks: config.networks.iter().map(Network::from).collect(),
             services: config.services.iter().map(|service| Arc::clone(&service.spec)).collect(),
@@ -123,7 +123,7 @@ impl From<&Config> for Configuration {
             outside: config.outside.clone(),
             encryption: config.encryption,
             cluster: config.cluster.clone(),
-            peers: config.peers.clone(),
+            peers: config.peers.iter().map(PeerConfig::from).collect(),
             sas: config.sas.clone(),
             networks: config.networks.iter().map(NetworkConfig::from).collect(),
             services: config
@@ -166,6 +166,11 @@ impl ConfigFile {
             None => spec.into(),
         };
         self.config.services.iter().cloned().map(to_config).map(Arc::new).collect()
+    }
+
+    fn peer_configs(&self) -> Vec<PeerConfig> {
+        let others = self.source.peers.iter().filter(|peer| peer.address.ip().is_none());
+        self.config.peers.iter().map(PeerConfig::from).chain(others.cloned()).collect()
     }
 
     fn port_configs(&self) -> Vec<Arc<PortConfig>> {
@@ -219,6 +224,7 @@ impl From<&ConfigFile> for Configuration {
         Self {
             host: file.host_config(),
             networks: file.networks.iter().map(NetworkConfig::from).collect(),
+            peers: file.peer_configs(),
             ports: file.port_configs(),
             services: file.service_configs(),
             written_keys: file.source.written_keys.clone(),
@@ -231,6 +237,7 @@ fn warn_of_other_keys(path: &Path, file: &Configuration, has_network_keys: bool)
     let kept = Configuration::from(&Config::from(file));
     for (has_keys, table) in [
         (kept.host != file.host, "[host]"),
+        (kept.peers != file.peers, "[[peer]]"),
         (has_network_keys, "[[network]]"),
         (kept.ports != file.ports, "[[port]]"),
         (kept.services != file.services, "[[service]]"),

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::{
-    Guest, Network, ObjectValidator, Peer, Port, PortConfig, Problem, Remote, Service, Update,
+    Guest, Network, ObjectValidator, Peer, PeerConfig, Port, PortConfig, Problem, Remote, Service,
+    Update,
 };
 
 /// An [`Update`] whose endpoints are [`Port`]s.
@@ -36,7 +37,10 @@ impl From<&Step> for Update {
     fn from(step: &Step) -> Self {
         let to_config = |port: Arc<Port>| Arc::new(PortConfig::from(&*port));
         match step.clone() {
-            Step::Peer { old, new } => Self::Peer { old, new },
+            Step::Peer { old, new } => {
+                let to_config = |peer| Arc::new(PeerConfig::from(&peer));
+                Self::Peer { old: old.map(to_config), new: new.map(to_config) }
+            }
             Step::Endpoint { old, new } => {
                 Self::Endpoint { old: old.map(to_config), new: new.map(to_config) }
             }
@@ -50,6 +54,11 @@ impl From<&Step> for Update {
 }
 
 impl ObjectValidator {
+    /// See [`Self::add_peer_config`].
+    pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
+        self.add_peer_config(&peer.into())
+    }
+
     /// See [`Self::add_network_config`].
     pub fn add_network(&mut self, network: &Network) -> Result<(), Vec<Problem>> {
         self.add_network_config(&network.into())

@@ -296,3 +296,41 @@ fn remote_endpoints_must_refer_to_an_existing_peer_and_overlay() {
     let toml = remote_toml("web", "c").replace("192.0.2.13", "192.0.2.12");
     assert_eq!(error_positions(&toml).len(), 1);
 }
+
+#[test]
+fn a_peer_has_an_address_a_host_name_or_only_a_fingerprint() {
+    use crate::{PeerAddress, PeerConfig};
+    let fingerprint = format!("sha256:{}", "0f".repeat(32));
+    let read = |address: serde_json::Value| {
+        let mut body =
+            serde_json::json!({ "name": "b", "fingerprint": fingerprint, "address": address });
+        body.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        let peer = PeerConfig::from_json(body.clone()).ok()?;
+        assert_eq!(peer.to_json(), body);
+        assert_eq!(crate::Peer::from_json(body).is_ok(), peer.address.ip().is_some());
+        Some(peer.address)
+    };
+    assert_eq!(read("192.0.2.12".into()), Some(PeerAddress::Ip([192, 0, 2, 12].into())));
+    assert_eq!(read("b.example".into()), Some(PeerAddress::Name("b.example".to_owned())));
+    assert_eq!(read(serde_json::Value::Null), Some(PeerAddress::Any));
+    for invalid in ["", "192.0.2", "192.0.2.256", "0.0.0.0", "b.example:4500", "b example"] {
+        assert_eq!(read(invalid.into()), None, "{invalid}");
+    }
+    for invalid in [&[][..], &["b.example", "2001:db8::12"], &["192.0.2.12", "b.example"]] {
+        assert_eq!(read(invalid.into()), None, "{invalid:?}");
+    }
+    let problems = PeerConfig::from_json(serde_json::json!({ "name": "b" })).unwrap_err();
+    assert_eq!(problems[0].kind, Kind::MissingKey);
+}
+
+#[test]
+fn fragmentation_allows_a_larger_mtu_and_needs_udp_sockets() {
+    let parse = |underlay: &str| {
+        let text = overlay(underlay, "mtu = 1500\nfragment = true", REMOTE);
+        crate::Configuration::parse(&text, "test").map_err(|report| report.to_string())
+    };
+    assert!(parse("mtu = 1500").unwrap().networks[0].fragment);
+    for underlay in ["io = \"af_xdp\"", "direct_return = true"] {
+        assert!(parse(underlay).unwrap_err().contains("only UDP sockets fragment"), "{underlay}");
+    }
+}

@@ -110,6 +110,7 @@ docker_ports    = false
 manage_devices  = false
 anti_spoof = false
 learning   = true
+fragment   = false
 peers      = ["host-b"]
 
 [[remote]]

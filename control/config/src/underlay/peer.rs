@@ -5,29 +5,42 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use base::secret_string::SecretString;
+use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::read_dual_stack_addresses;
 use super::sa::Direction;
-use crate::document::values::{self, NAME, UNDERLAY_ADDRESS};
+use crate::document::values::{self, NAME};
 use crate::document::{Fields, Format, keys, list};
 use crate::schema::shape::Shape;
 
 /// Another host that shares overlay networks with this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+#[non_exhaustive]
+pub struct PeerConfig {
     /// The peer's name. It is unique among peers, ports and parent devices, because commands accept
     /// any of these names.
     pub name: String,
-    /// The peer's VXLAN tunnel address.
-    pub address: IpAddr,
+    /// The peer's tunnel address.
+    pub address: PeerAddress,
     /// On a dual-stack underlay, the peer's address of the second IP version, which serves only
     /// published ports.
     pub other: Option<IpAddr>,
     /// The fingerprint of the peer's certificate.
     pub fingerprint: Option<Fingerprint>,
+}
+
+/// Where a peer is on the underlay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PeerAddress {
+    /// At this address.
+    Ip(IpAddr),
+    /// At an address of this host name.
+    Name(String),
+    /// At the address from which it negotiates keys.
+    Any,
 }
 
 /// The SHA-256 hash of a host's DER-encoded certificate.
@@ -43,14 +56,14 @@ pub struct BadFingerprint(pub String);
 keys! {
     /// The keys of `[[peer]]`.
     pub const PEER: "[[peer]]";
-    struct PeerKeys for peer: Peer;
+    struct PeerKeys for peer: PeerConfig;
 
     /// Name of the peer. Must differ from the names of all ports and parent devices.
     name: String = NAME, required: "the other host's name", json: peer.name;
-    /// The peer's VXLAN tunnel address. A second address in a list is its address of the other IP
-    /// version.
-    address: IpAddr = list(&UNDERLAY_ADDRESS), required: "its address on the underlay",
-        json: peer.other.map_or(json!(peer.address), |other| json!([peer.address, other]));
+    /// The peer's tunnel address or host name. A second address in a list is its address of the
+    /// other IP version. Required without `fingerprint`; a peer without it
+    /// [may connect from any address](encryption.md#peers-behind-nat).
+    address: PeerAddress = list(&PEER_ADDRESS), json: peer.address_json();
     /// Fingerprint of the peer's certificate, as `heddle fingerprint` prints it on the peer.
     /// Required for [encrypted networks](encryption.md).
     fingerprint: Fingerprint = FINGERPRINT, json: peer.fingerprint;
@@ -65,7 +78,18 @@ const FINGERPRINT: Format<Fingerprint> = Format::new(
     |node| values::parse(node, "a fingerprint: \"sha256:\" followed by 64 hex digits"),
 );
 
-impl Peer {
+const PEER_ADDRESS: Format<PeerAddress> = Format::new(
+    Shape::text("an IP address or a host name", "192.0.2.11", "^[0-9A-Za-z_.:-]+$"),
+    |node| match node.as_str().filter(|text| DnsName::try_from(*text).is_ok()) {
+        Some(name) => Ok(PeerAddress::Name(name.to_owned())),
+        None => {
+            let address = values::parse(node, "an IP address or a host name")?;
+            values::check_underlay_address(address).map(PeerAddress::Ip)
+        }
+    },
+);
+
+impl PeerConfig {
     /// Whether it can get keys for an encrypted network, given the directions in which it has a
     /// static SA. A peer with static SAs does not negotiate keys, so it needs one in each.
     pub fn has_keys(&self, has_sa: impl Fn(Direction) -> bool) -> bool {
@@ -77,21 +101,77 @@ impl Peer {
 
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let name = fields.explicit(PeerKeys::name);
-        let [address, other] = read_dual_stack_addresses(fields, PeerKeys::address);
+        let addresses = read_addresses(fields);
         let fingerprint = fields.explicit(PeerKeys::fingerprint);
-        let peer = Self { name: name?, address: address?, other, fingerprint };
+        let (address, other) = addresses?;
+        let peer = Self { name: name?, address, other, fingerprint };
         fields.values_are_valid().then_some(peer)
     }
 
-    /// The peer's one or two underlay addresses.
+    /// The IP addresses that are configured.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        [self.address].into_iter().chain(self.other)
+        self.address.ip().into_iter().chain(self.other)
     }
 
     /// The peer as an API body.
     pub fn to_json(&self) -> Value {
         PeerKeys::to_json(self)
     }
+
+    fn address_json(&self) -> Value {
+        match (&self.address, self.other) {
+            (PeerAddress::Ip(address), Some(other)) => json!([address, other]),
+            (PeerAddress::Any, _) => Value::Null,
+            (address, _) => json!(address.to_string()),
+        }
+    }
+}
+
+impl PeerAddress {
+    /// The IP address, if one is configured.
+    pub fn ip(&self) -> Option<IpAddr> {
+        if let Self::Ip(address) = self { Some(*address) } else { None }
+    }
+}
+
+impl fmt::Display for PeerAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(address) => address.fmt(f),
+            Self::Name(name) => f.write_str(name),
+            Self::Any => f.write_str("any address"),
+        }
+    }
+}
+
+/// Reads the tunnel address, and the address of the other IP version.
+fn read_addresses(fields: &mut Fields<'_>) -> Option<(PeerAddress, Option<IpAddr>)> {
+    if !fields.has("address") {
+        if !fields.has("fingerprint") {
+            fields.report_missing("address", "its address on the underlay");
+        }
+        return Some((PeerAddress::Any, None));
+    }
+    let mut addresses = fields.list_with_paths(PeerKeys::address).into_iter();
+    let Some((_, first)) = addresses.next() else {
+        if fields.values_are_valid() {
+            fields.conflict("address", "an empty list", "its address on the underlay");
+        }
+        return None;
+    };
+    let mut other = None;
+    for (path, address) in addresses {
+        match (first.ip(), address.ip()) {
+            (Some(first), Some(ip)) if other.is_none() && first.is_ipv4() != ip.is_ipv4() => {
+                other = Some(ip);
+            }
+            (Some(_), Some(_)) => {
+                fields.conflict_at(path, address, "one address of each IP version")
+            }
+            _ => fields.conflict_at(path, address, "no further address with a host name"),
+        }
+    }
+    Some((first, other))
 }
 
 impl FromStr for Fingerprint {

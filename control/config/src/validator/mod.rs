@@ -24,7 +24,7 @@ use self::tunnels::TunnelIndex;
 use self::update::Update;
 use crate::service::{PortClaims, Service, protocol_name};
 use crate::{
-    Address, Driver, Io, Netns, NetworkConfig, Parent, ParentKind, Peer, PortConfig, Problem,
+    Address, Driver, Io, Netns, NetworkConfig, Parent, ParentKind, PeerConfig, PortConfig, Problem,
     Remote, Sa, Underlay,
 };
 
@@ -66,7 +66,7 @@ impl ObjectValidator {
     }
 
     /// Validates a peer against the other objects, and adds it.
-    pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
+    pub fn add_peer_config(&mut self, peer: &PeerConfig) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
         let port = self.port_names.get(&peer.name).map(|port| format!("port `{port}`"));
         let owner = port.or_else(|| self.describe_parent(&peer.name));
@@ -189,7 +189,7 @@ impl ObjectValidator {
         match update {
             Update::Peer { old, new } => {
                 old.iter().for_each(|old| self.tunnels.remove_peer(old));
-                let result = new.as_ref().map_or(Ok(()), |new| self.add_peer(new));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_peer_config(new));
                 result.inspect_err(|_| old.iter().for_each(|old| self.tunnels.insert_peer(old)))
             }
             Update::Endpoint { old, new } => {

@@ -8,7 +8,8 @@ use dataplane::ids::{Spi, Vni};
 use super::problems::{check_name, conflict, name_conflict, unknown_reference};
 use crate::underlay::{self, Transport, Underlay};
 use crate::{
-    Direction, FIRST_FOREIGN_SPI, Fingerprint, NetworkConfig, Peer, Problem, Sa, overlay_mtu,
+    Direction, FIRST_FOREIGN_SPI, Fingerprint, NetworkConfig, PeerAddress, PeerConfig, Problem, Sa,
+    overlay_mtu,
 };
 
 const UNDERLAY_ADVICE: &str = "add [underlay] with the `device` that reaches the peers";
@@ -19,7 +20,7 @@ pub(crate) struct TunnelIndex {
     /// case checks against it are skipped.
     underlay: Option<Option<Underlay>>,
     /// The peers by name. `None` marks an invalid peer.
-    peers: BTreeMap<String, Option<Peer>>,
+    peers: BTreeMap<String, Option<PeerConfig>>,
     /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
     address_owners: HashMap<IpAddr, String>,
@@ -75,6 +76,13 @@ impl TunnelIndex {
             problems.push(conflict("vni", vni, expected));
         }
         problems.extend(self.mtu_conflict(network));
+        let needs_xdp =
+            |underlay: &Underlay| underlay.io == Transport::AfXdp || underlay.direct_return;
+        if network.fragment && self.underlay.iter().flatten().any(needs_xdp) {
+            let expected = "false with AF_XDP on the underlay: only UDP sockets fragment";
+            let advice = "remove `io = \"af_xdp\"` and `direct_return` from [underlay]";
+            problems.push(conflict("fragment", true, expected).with_advice(advice));
+        }
         problems
     }
 
@@ -115,6 +123,10 @@ impl TunnelIndex {
                 "an inbound SPI below 0x80000000: higher ones are left to the host's IPsec";
             problems.push(conflict("spi", sa.spi, expected));
         }
+        if let Some(Some(PeerConfig { address: PeerAddress::Any, .. })) = self.peers.get(&sa.peer) {
+            let expected = "a peer with an `address`: only negotiated keys follow a peer";
+            problems.push(conflict("peer", format!("`{}`", sa.peer), expected));
+        }
         let uses_sockets = self.underlay.iter().flatten().any(|u| u.io != Transport::AfXdp);
         if uses_sockets && sa.udp_encap == Some(false) {
             let expected =
@@ -132,7 +144,7 @@ impl TunnelIndex {
     fn mtu_conflict(&self, network: &NetworkConfig) -> Option<Problem> {
         let underlay_mtu = self.underlay.as_ref()?.as_ref()?.mtu?;
         let is_ipv6 = self.ip_version_source()?.0.is_ipv6();
-        let overlay = network.overlay?;
+        let overlay = network.overlay.filter(|_| !network.fragment)?;
         let max_mtu =
             overlay_mtu(underlay_mtu, is_ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
@@ -144,7 +156,7 @@ impl TunnelIndex {
     }
 
     /// Validates a peer. Error paths are relative to the peer.
-    pub(crate) fn peer_conflicts(&self, peer: &Peer) -> Vec<Problem> {
+    pub(crate) fn peer_conflicts(&self, peer: &PeerConfig) -> Vec<Problem> {
         let name = &peer.name;
         let name_problem = check_name("peer", name, self.is_peer(name), self.peers.len());
         let name_problem = name_problem.map(|problem| problem.with_advice("")).or_else(|| {
@@ -157,7 +169,7 @@ impl TunnelIndex {
             let expected = "an [underlay] to reach it through";
             problems.push(conflict("name", found, expected).with_advice(UNDERLAY_ADVICE));
         } else if let Some(expected) = self.address_conflict(peer) {
-            problems.push(conflict("address", peer.address, expected));
+            problems.push(conflict("address", &peer.address, expected));
         }
         let duplicate =
             peer.fingerprint.and_then(|hash| Some((hash, self.fingerprint_owners.get(&hash)?)));
@@ -170,7 +182,7 @@ impl TunnelIndex {
 
     /// If the peer's addresses conflict with the underlay or other peers, describes valid ones for
     /// the error message.
-    fn address_conflict(&self, peer: &Peer) -> Option<String> {
+    fn address_conflict(&self, peer: &PeerConfig) -> Option<String> {
         let local_addresses =
             self.underlay.iter().flatten().flat_map(|underlay| [underlay.address, underlay.other]);
         if local_addresses.flatten().any(|local| peer.addresses().any(|address| address == local)) {
@@ -183,7 +195,7 @@ impl TunnelIndex {
         let (reference_address, owner) = self.ip_version_source()?;
         let expected =
             || format!("an {} address, to match {owner}", underlay::family_name(reference_address));
-        (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
+        (reference_address.is_ipv4() != peer.address.ip()?.is_ipv4()).then(expected)
     }
 
     /// An address that determines the underlay's IP version, from `[underlay]` or else from a peer,
@@ -193,7 +205,9 @@ impl TunnelIndex {
         let local_address = local_address.map(|address| (address, "[underlay]".to_owned()));
         local_address.or_else(|| {
             let mut peers = self.peers.iter();
-            peers.find_map(|(name, peer)| Some((peer.as_ref()?.address, format!("peer `{name}`"))))
+            peers.find_map(|(name, peer)| {
+                Some((peer.as_ref()?.address.ip()?, format!("peer `{name}`")))
+            })
         })
     }
 
@@ -203,7 +217,7 @@ impl TunnelIndex {
         }
     }
 
-    pub(crate) fn insert_peer(&mut self, peer: &Peer) {
+    pub(crate) fn insert_peer(&mut self, peer: &PeerConfig) {
         self.peers.insert(peer.name.clone(), Some(peer.clone()));
         self.address_owners.extend(peer.addresses().map(|address| (address, peer.name.clone())));
         if let Some(fingerprint) = peer.fingerprint {
@@ -211,7 +225,7 @@ impl TunnelIndex {
         }
     }
 
-    pub(crate) fn remove_peer(&mut self, peer: &Peer) {
+    pub(crate) fn remove_peer(&mut self, peer: &PeerConfig) {
         self.peers.remove(&peer.name);
         peer.addresses().for_each(|address| _ = self.address_owners.remove(&address));
         if let Some(fingerprint) = peer.fingerprint {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Peer, PortConfig, Remote, ServiceConfig};
+use crate::{PeerConfig, PortConfig, Remote, ServiceConfig};
 
 /// The creation, removal or replacement of one run-time object. At least one of `old` and `new` is
 /// set.
@@ -11,7 +11,7 @@ use crate::{Peer, PortConfig, Remote, ServiceConfig};
 #[non_exhaustive]
 pub enum Update {
     /// A peer.
-    Peer { old: Option<Peer>, new: Option<Peer> },
+    Peer { old: Option<Arc<PeerConfig>>, new: Option<Arc<PeerConfig>> },
     /// An endpoint of this host.
     Endpoint { old: Option<Arc<PortConfig>>, new: Option<Arc<PortConfig>> },
     /// An endpoint of another host.

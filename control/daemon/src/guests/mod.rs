@@ -79,6 +79,13 @@ impl Daemon {
                 Message::Notice(probe @ Notice::LoopProbe { .. }) => {
                     self.local.switch.receive_loop_probe(event.from, probe)?;
                 }
+                Message::Notice(
+                    notice @ (Notice::Keepalive | Notice::KeepaliveReply | Notice::RekeyRequest),
+                ) => {
+                    if let Some(peer) = self.local.switch.receive_tunnel_notice(&event, notice)? {
+                        self.local.keys.thread.rekey(peer);
+                    }
+                }
                 Message::Notice(notice) => _ = self.on_notice(&event, notice),
                 Message::Discovery(message) if event.subject != event.from => {
                     if let Some(network) = self.network_at(event.subject) {

@@ -54,6 +54,13 @@ impl StateTransfer<'_> {
             keys,
             associations,
             mtus: switch.peer_paths().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
+            paths: switch
+                .peer_paths()
+                .negotiated_paths()
+                .iter()
+                .map(|(peer, path)| (peer.0, *path))
+                .collect(),
+            resolved_names: local.peer_names.resolved.clone(),
             failing: switch.failing(),
             view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),
             remote_records,
@@ -81,6 +88,7 @@ impl StateTransfer<'_> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
         let peers =
             keying_spec(self.local.config(), self.local.model(), &self.local.switch.manual).peers;
+        self.local.switch.retain_paths(&peers);
         let batches = peers.into_iter().map(|peer| {
             let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
             Batch::inherited(peer.id, negotiated_sas.filter_map(install_command).collect())

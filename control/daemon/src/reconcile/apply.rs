@@ -114,6 +114,7 @@ impl LocalState {
         skipped: &mut Vec<Skipped>,
     ) -> Result<Plan, SwitchError> {
         desired.assign_vnis(&cluster.assigned_vnis());
+        desired.set_resolved_names(self.peer_names.resolved.clone());
         desired.add_host_links(&file.outside, skipped);
         let plan = self.switch.plan(desired)?;
         if !allocates_used_port(&plan) {

@@ -49,6 +49,7 @@ impl LocalState {
             departing_devices: Vec::new(),
             closed: Vec::new(),
             keys,
+            peer_names: Default::default(),
             plugin_data: PluginData { records, ..PluginData::default() },
             shutdown: Rc::default(),
             released: Default::default(),
@@ -110,7 +111,7 @@ impl LocalState {
         self.log_skipped_objects();
         plan.next.forget_owners();
         // Keys are negotiated while the devices are opened.
-        self.keys.update(&self.file, plan.next.model(), &self.switch.manual);
+        self.keys.update(&self.file, plan.next.model(), &self.switch);
         if self.had_only_shared_link() {
             self.switch.host_network.inherit_networks(plan.next.model());
         }

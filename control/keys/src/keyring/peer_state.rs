@@ -1,5 +1,5 @@
 //! The key state for one peer: its SAs, the phases of a key exchange, SA rekeying by time, packets
-//! and bytes, retry backoff, and the fallback to ESP in UDP.
+//! and bytes, retry backoff, the fallback to ESP in UDP, and which host starts an exchange.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::epochs::{OutboundEpoch, SaEpochs};
 use super::{Action, ConnectionId, Context, EXCHANGE_TIMEOUT, Event};
 use crate::message::{Message, SaParameters};
+use crate::path::Addresses;
 use crate::secret::{Role, Secret};
-use crate::{Command, KeyExchangeError, Peer, Status, Usage};
+use crate::{Command, KeyExchangeError, Path, PathEvent, Peer, Reachability, Status, Usage};
 
 /// The retry delay after the first failed key exchange. It doubles with each further failure, up to
 /// [`MAX_BACKOFF`].
@@ -27,10 +28,17 @@ const UDP_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 /// The number of consecutive key exchange failures that are not logged. A few are normal when hosts
 /// start at different times or connect to each other simultaneously.
 const MAX_UNLOGGED_FAILURES: u32 = 3;
+/// How long a passive host waits for the exchange that it has asked for. It exceeds
+/// [`MIN_REKEY_INTERVAL`], for which the peer may delay it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct PeerState {
     pub(super) peer: Peer,
+    pub(super) reachability: Reachability,
+    path: Option<Path>,
+    /// Whether the peer has been asked for an exchange since the last one.
+    has_asked_peer: bool,
     epochs: SaEpochs,
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
@@ -59,6 +67,8 @@ pub(super) struct Saved {
     epochs: SaEpochs,
     renewal: Duration,
     needs_udp: bool,
+    #[serde(default)]
+    path: Option<Path>,
 }
 
 #[derive(Debug)]
@@ -67,6 +77,10 @@ struct Exchange {
     phase: Phase,
     /// The parameters of this host's outbound SAs.
     local: SaParameters,
+    /// The peer's parameters, once they have arrived.
+    remote: Option<SaParameters>,
+    /// The address at the connection's other end.
+    peer_address: IpAddr,
     expires_at: Duration,
 }
 
@@ -99,6 +113,9 @@ impl PeerState {
         let (epochs, failures) = Default::default();
         Self {
             peer,
+            reachability: Reachability::Direct,
+            path: None,
+            has_asked_peer: false,
             epochs,
             exchange: None,
             rekey_at: start,
@@ -109,15 +126,20 @@ impl PeerState {
     }
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
-        let Saved { epochs, renewal, needs_udp } = saved;
+        let Saved { epochs, renewal, needs_udp, path } = saved;
         cx.inbound_spis.extend(epochs.all_inbound_spis());
-        Self { epochs, needs_udp, ..Self::new(peer, renewal) }
+        Self { epochs, needs_udp, path, ..Self::new(peer, renewal) }
     }
 
     /// Aborts a running exchange and returns the state for a hot restart.
     pub(super) fn save(&mut self, cx: &mut Context) -> Saved {
         self.close_exchange(cx);
-        Saved { epochs: self.epochs.clone(), renewal: self.rekey_at, needs_udp: self.needs_udp }
+        Saved {
+            epochs: self.epochs.clone(),
+            renewal: self.rekey_at,
+            needs_udp: self.needs_udp,
+            path: self.path,
+        }
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -135,6 +157,22 @@ impl PeerState {
         self.close_exchange(cx);
     }
 
+    pub(super) fn set_source(&mut self, source: IpAddr) {
+        let Some(exchange) = &mut self.exchange else { return };
+        exchange.peer_address = source;
+        if let Some(Addresses { peer: Some(address), .. }) = &mut exchange.local.addresses {
+            *address = source;
+        }
+    }
+
+    pub(super) fn request_rekey(&mut self, cx: &mut Context) {
+        if !self.is_passive() {
+            let earliest =
+                self.epochs.installed_at().map_or(cx.now, |time| time + MIN_REKEY_INTERVAL);
+            self.rekey_at = self.rekey_at.min(cx.now.max(earliest));
+        }
+    }
+
     /// Moves the next key exchange earlier if the rekeying policy requires that, or to `start` if
     /// the SA parameters have changed. It is never moved before `start`.
     pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
@@ -149,6 +187,7 @@ impl PeerState {
         self.close_exchange(cx);
         let removals = self.epochs.expire(Duration::MAX, cx);
         self.queue_commands(removals, None, cx);
+        self.set_path(None, cx);
     }
 
     pub(super) fn handle_event(&mut self, conn: ConnectionId, event: Event, cx: &mut Context) {
@@ -173,7 +212,14 @@ impl PeerState {
     fn advance_exchange(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
         use KeyExchangeError::Confused;
-        let Exchange { conn, phase, mut local, expires_at } = exchange;
+        let Exchange { conn, phase, mut local, mut remote, peer_address, expires_at } = exchange;
+        if let Received(Message::Propose(params) | Message::Accept { params, .. }) = event {
+            remote = Some(params);
+        }
+        let views = local.addresses.zip(remote.and_then(|params| params.addresses));
+        let path =
+            views.map(|(own, peers)| Path::new(own, peers, peer_address, phase.is_responder()));
+        let has_nat = path.is_some_and(Path::has_nat);
         let mut send = |message| cx.actions.push_back(Action::Send(conn, message));
         let tx_spi = self.epochs.outbound_spi();
         let installed_msg =
@@ -186,12 +232,12 @@ impl PeerState {
             }
             (Phase::Authenticated(secret), Received(Message::Propose(remote))) => {
                 send(Message::Accept { params: local, sending: tx_spi });
-                local.udp_encap |= remote.udp_encap;
+                local.udp_encap |= remote.udp_encap || has_nat;
                 Phase::Accepted(secret, remote)
             }
             (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
                 self.epochs.retire_old(conn, sending, cx.now);
-                local.udp_encap |= params.udp_encap;
+                local.udp_encap |= params.udp_encap || has_nat;
                 let installs =
                     self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
                 self.queue_commands(installs, Some(conn), cx);
@@ -208,7 +254,8 @@ impl PeerState {
                 let mut sas =
                     self.epochs.install_inbound(conn, &secret, Role::Initiator, remote, cx);
                 sas.extend(self.epochs.install_outbound(spis, secret, Role::Responder, local, cx));
-                self.complete_exchange(sas, conn, cx);
+                self.set_path(path, cx);
+                self.complete_exchange(sas, conn, Some(remote), cx);
                 Phase::Completing
             }
             (Phase::Completing, Applied) => {
@@ -221,7 +268,8 @@ impl PeerState {
                 self.epochs.retire_old(conn, sending, cx.now);
                 let installs =
                     self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
-                self.complete_exchange(installs, conn, cx);
+                self.set_path(path, cx);
+                self.complete_exchange(installs, conn, remote, cx);
                 Phase::Switching
             }
             (phase, Applied) => {
@@ -236,12 +284,13 @@ impl PeerState {
                 return cx.close(conn);
             }
             (phase, event) => {
-                self.exchange = Some(Exchange { conn, phase, local, expires_at });
+                self.exchange =
+                    Some(Exchange { conn, phase, local, remote, peer_address, expires_at });
                 let failure = if let Event::Closed(failure) = event { failure } else { Confused };
                 return self.abort_exchange(failure, cx);
             }
         };
-        self.exchange = Some(Exchange { conn, phase, local, expires_at });
+        self.exchange = Some(Exchange { conn, phase, local, remote, peer_address, expires_at });
     }
 
     fn queue_commands(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
@@ -268,7 +317,7 @@ impl PeerState {
             usage.packets >= threshold(policy.packets) || usage.bytes >= threshold(policy.bytes)
         };
         if self.failures.count == 0 {
-            if has_used_limit_halves(2) {
+            if has_used_limit_halves(2) && !self.has_asked_peer {
                 self.rekey_at = self.rekey_at.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
         } else if has_used_limit_halves(4) {
@@ -331,12 +380,49 @@ impl PeerState {
         let policy = cx.policy;
         let mut params = SaParameters::new(policy.cipher, cx.host.workers, 2 * policy.time);
         params.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
-        Exchange { conn, phase, local: params, expires_at: cx.now + EXCHANGE_TIMEOUT }
+        let peer_address = self.peer.address;
+        params.addresses = cx.address.and_then(|own| match self.reachability {
+            Reachability::AnyAddress => Some(Addresses { own, peer: None }),
+            // NAT traversal needs UDP.
+            Reachability::Unknown if policy.udp_encap != Some(false) => {
+                Some(Addresses { own, peer: Some(peer_address) })
+            }
+            Reachability::Unknown | Reachability::Direct => None,
+        });
+        let expires_at = cx.now + EXCHANGE_TIMEOUT;
+        Exchange { conn, phase, local: params, remote: None, peer_address, expires_at }
+    }
+
+    /// Whether only the peer starts exchanges. Without SAs the peer cannot be asked for one, so its
+    /// address is tried, if it has one.
+    fn is_passive(&self) -> bool {
+        self.peer.address.is_unspecified()
+            || self.epochs.outbound.is_some() && self.path.is_some_and(|path| path.is_passive)
+    }
+
+    fn ask_peer(&mut self, cx: &mut Context) {
+        if self.epochs.outbound.is_none() {
+            self.rekey_at = cx.now + MAX_BACKOFF;
+            return;
+        }
+        cx.actions.push_back(Action::Report(self.peer.id, PathEvent::RekeyDue));
+        if std::mem::replace(&mut self.has_asked_peer, true) {
+            self.back_off(KeyExchangeError::Silent, cx);
+        }
+        self.rekey_at = cx.now + REQUEST_TIMEOUT;
+    }
+
+    fn set_path(&mut self, path: Option<Path>, cx: &mut Context) {
+        if std::mem::replace(&mut self.path, path).or(path).is_some() {
+            cx.actions.push_back(Action::Report(self.peer.id, PathEvent::Negotiated(path)));
+        }
     }
 
     fn start_exchange(&mut self, cx: &mut Context) {
-        if !cx.has_address {
+        if cx.address.is_none() {
             self.back_off(KeyExchangeError::Offline, cx);
+        } else if self.is_passive() {
+            self.ask_peer(cx);
         } else if self.epochs.is_full() {
             self.back_off(KeyExchangeError::Crowded, cx);
         } else {
@@ -356,12 +442,28 @@ impl PeerState {
     }
 
     /// Installs the new outbound SAs and schedules the next rekeying.
-    fn complete_exchange(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
+    fn complete_exchange(
+        &mut self,
+        commands: Vec<Command>,
+        conn: ConnectionId,
+        remote: Option<SaParameters>,
+        cx: &mut Context,
+    ) {
         self.queue_commands(commands, Some(conn), cx);
         if std::mem::take(&mut self.failures).count > MAX_UNLOGGED_FAILURES {
             cx.actions.push_back(Action::LogRecovery(self.peer));
         }
-        self.rekey_at = cx.now + cx.jitter(cx.policy.time, 0.1);
+        self.has_asked_peer = false;
+        let time = cx.policy.time;
+        let delay = match self.path.zip(remote) {
+            Some((path, _)) if path.is_passive => time + time / 4,
+            // The peer may be passive, so its rekeying interval applies too.
+            Some((path, remote)) if path.is_behind_nat => {
+                cx.jitter(time.min(remote.lifetime() / 2).max(INITIAL_BACKOFF), 0.1)
+            }
+            _ => cx.jitter(time, 0.1),
+        };
+        self.rekey_at = cx.now + delay;
     }
 
     /// Closes the running exchange, complete or not, and returns its phase.

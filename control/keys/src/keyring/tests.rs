@@ -1,6 +1,7 @@
 //! Tests of the keyring with a simulated clock: first step by step, then with two hosts that
 //! restart and suspend, over a network that loses, delays and reorders.
 
+mod nat;
 mod policy;
 mod world;
 
@@ -11,10 +12,10 @@ use zeroize::Zeroizing;
 
 use super::epochs::MAX_GRACE_PERIOD;
 use super::*;
-use crate::Sa;
 use crate::message::SaParameters;
 use crate::secret::Role;
 use crate::testing::{HOUR, PEER, spi};
+use crate::{KeyingSpec, Sa};
 
 /// The output of `describe` for the SAs that the first key exchange installs.
 const INBOUND_SAS: [&str; 3] =
@@ -165,6 +166,7 @@ fn describe(actions: &[Action]) -> Vec<String> {
         Action::LogExpiry(_) => "alarm".to_owned(),
         Action::LogUdpFallback(_) => "udp fallback".to_owned(),
         Action::LogRecovery(_) => "recovered".to_owned(),
+        Action::Report(_, event) => format!("{event:?}"),
     });
     lines.flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>()).collect()
 }

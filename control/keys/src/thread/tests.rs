@@ -250,6 +250,22 @@ async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
     host_a.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
+/// Another peer may connect from any address, so the handshake is allowed.
+#[tokio::test]
+async fn only_a_peer_without_an_address_may_connect_from_an_unknown_one() {
+    let pair = HostPair::new(68, HOUR);
+    let [host_a, host_b] = &pair.hosts;
+    let id = PeerId { port: dataplane::ids::PortId(PEER.port.0 + 1), ..PEER };
+    let anywhere = Peer { id, address: [0; 4].into(), fingerprint: config::Fingerprint([7; 32]) };
+    let peers = vec![Peer { address: loopback(68, 3), ..host_a.peer() }, anywhere];
+    let spec = KeyingSpec { address: Some(host_b.address), peers, ..KeyingSpec::default() };
+    host_b.thread.configure(KeyingConfig::new(spec, |peer| {
+        if *peer == anywhere { Reachability::AnyAddress } else { Reachability::Unknown }
+    }));
+    host_a.wait_for_failure(KeyExchangeError::Broken).await;
+    assert_eq!(host_b.peer_status().sending, None);
+}
+
 #[tokio::test]
 async fn connection_closed_during_the_handshake_is_reported_as_lost_and_not_as_refused() {
     let pair = HostPair::new(6, HOUR);

@@ -1,6 +1,6 @@
 //! Warnings about overlays between static peers.
 
-use config::{Fingerprint, Sa, UnknownNeighbor};
+use config::{Fingerprint, PeerAddress, Sa, UnknownNeighbor};
 use dataplane::ids::Mtu;
 
 use super::Warning;
@@ -13,6 +13,9 @@ pub fn link_warnings(model: &Model, sas: &[Sa]) -> Vec<Warning> {
     for network in overlays(model) {
         warnings
             .extend(peers_of(model, network).filter_map(|peer| missing_keys(network, peer, sas)));
+        warnings.extend(
+            peers_of(model, network).filter_map(|peer| missing_address(model, network, peer)),
+        );
         warnings.extend(missing_peers(model, network));
         warnings.extend(dropped_neighbors(model, network));
     }
@@ -50,6 +53,16 @@ fn missing_keys(network: &Network, peer: &Peer, sas: &[Sa]) -> Option<Warning> {
         "set `fingerprint = \"sha256:...\"`, as `heddle fingerprint` prints it on that host"
     };
     Some(Warning::new("peer", name, problem, fix))
+}
+
+fn missing_address(model: &Model, network: &Network, peer: &Peer) -> Option<Warning> {
+    let config = model.dynamic_peers().get(&peer.spec.name)?;
+    (config.address == PeerAddress::Any && !network.spec.is_encrypted()).then(|| {
+        let name = &network.spec.name;
+        let problem =
+            format!("it has no address, so the cleartext network {name} does not reach it");
+        Warning::new("peer", &config.name, problem, "set its `address`, or encrypt the network")
+    })
 }
 
 /// The peers of a cluster join a network by themselves, so only those of the file are proposed.
@@ -97,8 +110,8 @@ fn small_mtu(model: &Model, network: &Network) -> Option<Warning> {
          but other packets above {mtu} bytes are dropped"
     );
     let fix = format!(
-        "give the LAN's hosts that MTU and add `mtu = {mtu}` to the network, \
-         or raise the underlay's MTU"
+        "add `fragment = true` to the network, or give the LAN's hosts that MTU and add \
+         `mtu = {mtu}`, or raise the underlay's MTU"
     );
     Some(Warning::new("network", name, problem, fix))
 }

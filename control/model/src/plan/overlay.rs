@@ -1,10 +1,10 @@
 //! Planning for overlay networks: the underlay, peers, remote endpoints, VNI allocation and MTUs.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use config::{Family, MIN_IPV6_MTU, overlay_mtu};
+use config::{Family, MIN_IPV6_MTU, PeerAddress, PeerConfig, overlay_mtu};
 use dataplane::ids::{Mtu, PortId, SegmentId, Vni};
 
 use super::inventory::Inventory;
@@ -16,6 +16,8 @@ use crate::{AddressIndex, Change, Desired, Network, Origin, Plan, PlanError};
 
 /// The first automatic VNI. Lower ones are left for explicit configuration.
 const FIRST_VNI: u32 = 4096;
+/// The longest outer packet that is fragmented. It leaves room for the inner frame's VLAN tags.
+const MAX_FRAGMENTED_LEN: u16 = 65_000;
 
 impl Inventory {
     /// Whether a plan removes or reconfigures a network or a peer that has remotes, so that those
@@ -56,13 +58,14 @@ impl Planner<'_> {
         let Some(spec) = &desired.underlay else { return };
         let device = &spec.device;
         let link = self.next.link.clone();
-        let is_ipv4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
+        let peer_address = desired.peers.iter().find_map(|(_, peer)| peer.address.ip());
+        let is_ipv4 = peer_address.is_none_or(|address| address.is_ipv4());
         let is_peer_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
         let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
         let link_ips = || assigned_addresses(&link, old_underlay.map(|old| old.address));
         let link_address = link_ips().find(is_peer_family);
-        // Without peers, an address of either IP version is acceptable.
-        let address_of_any_family = || link_ips().next().filter(|_| desired.peers.is_empty());
+        // Without an address of a peer, one of either IP version is acceptable.
+        let address_of_any_family = || link_ips().next().filter(|_| peer_address.is_none());
         let placeholder_address = || link.addresses.iter().copied().find(is_peer_family);
         let address = spec
             .address
@@ -74,7 +77,9 @@ impl Planner<'_> {
             let family = if is_ipv4 { Family::V4 } else { Family::V6 };
             return self.errors.push(PlanError::NoUnderlayAddress { device, family });
         };
-        if let Some((_, peer)) = desired.peers.iter().find(|(_, peer)| peer.address == address) {
+        if let Some((_, peer)) =
+            desired.peers.iter().find(|(_, peer)| peer.address.ip() == Some(address))
+        {
             let peer = peer.name.clone();
             return self.errors.push(PlanError::PeerIsSelf { peer, address });
         }
@@ -137,11 +142,29 @@ impl Planner<'_> {
     ) -> Option<Mtu> {
         let Some(overlay) = &spec.overlay else { return Some(spec.mtu) };
         let underlay = self.next.model.underlay.as_ref()?;
-        let max_mtu = overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted);
+        let inner_mtu = |outer| overlay_mtu(outer, underlay.address.is_ipv6(), overlay.encrypted);
+        let max_mtu = inner_mtu(underlay.mtu);
+        if spec.fragment {
+            let default_mtu = max_mtu.unwrap_or(Mtu::ETHERNET).max(Mtu::ETHERNET);
+            let mtu = if overlay.derives_mtu { default_mtu } else { spec.mtu };
+            let outer = Mtu::new(MAX_FRAGMENTED_LEN)?;
+            let most = inner_mtu(outer)?.max(default_mtu);
+            if mtu > most {
+                let network = spec.name.clone();
+                self.errors.push(PlanError::Mtu {
+                    network,
+                    mtu,
+                    most: most.bytes(),
+                    underlay: outer,
+                });
+            }
+            return (mtu <= most).then_some(mtu);
+        }
         let has_ipv6 = spec.subnets.iter().any(|subnet| !subnet.is_v4());
         let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
-        let old = old.filter(|_| underlay.spec.mtu.is_none());
+        let has_fragmented = self.old.network_config(&spec.name).fragment;
+        let old = old.filter(|_| underlay.spec.mtu.is_none() && !has_fragmented);
         // The previous MTU is kept only if these settings are unchanged: enabling encryption, for
         // example, must lower it.
         let mtu_settings = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
@@ -235,13 +258,46 @@ impl Planner<'_> {
         if !desired.keeps_remotes {
             self.plan_remotes(desired, &peer_ids);
         }
-        for (origin, spec) in &desired.peers {
-            let Some(&id) = peer_ids.get(&*spec.name) else { continue };
-            let segments = self.next.peer_segments(id, &spec.name);
+        let mut used_addresses: HashSet<_> =
+            desired.peers.iter().flat_map(|(_, peer)| peer.addresses()).collect();
+        for (origin, config) in &desired.peers {
+            let name = &config.name;
+            let Some(&id) = peer_ids.get(&**name) else { continue };
+            let address = config.address.ip().unwrap_or_else(|| {
+                self.next.model.dynamic_peers.insert(name.clone(), Arc::new(config.clone()));
+                self.dynamic_address(desired, config, &mut used_addresses)
+            });
+            let segments = self.next.peer_segments(id, name);
             let generation = self.next.ids.generation(id);
-            let peer = Peer { id, generation, origin: *origin, spec: spec.clone(), segments };
-            self.next.model.peers.insert(spec.name.clone(), Arc::new(peer));
+            let peer = Peer { id, generation, origin: *origin, spec: config.at(address), segments };
+            self.next.model.peers.insert(name.clone(), Arc::new(peer));
         }
+    }
+
+    /// An address of a peer's host name that has the underlay's IP version and belongs to no other
+    /// host, or else the unspecified address. The one in use stays while the name has it.
+    fn dynamic_address(
+        &self,
+        desired: &Desired,
+        peer: &PeerConfig,
+        used_addresses: &mut HashSet<IpAddr>,
+    ) -> IpAddr {
+        let underlay = self.next.model.underlay.as_ref();
+        let own = underlay.map_or(Ipv4Addr::UNSPECIFIED.into(), |underlay| underlay.address);
+        let candidates = match &peer.address {
+            PeerAddress::Name(name) => {
+                desired.resolved_names.get(name).map_or(&[][..], Vec::as_slice)
+            }
+            _ => &[],
+        };
+        let old_address = self.old.peers.get(&peer.name).map(|old| old.spec.address);
+        let old_address = old_address.filter(|address| candidates.contains(address));
+        let address = old_address.into_iter().chain(candidates.iter().copied()).find(|address| {
+            address.is_ipv4() == own.is_ipv4() && *address != own && used_addresses.insert(*address)
+        });
+        let unspecified =
+            if own.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        address.unwrap_or(unspecified)
     }
 
     /// Plans the remote endpoints. Unchanged ones reuse the `Arc` of the previous model.

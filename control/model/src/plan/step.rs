@@ -29,7 +29,7 @@ impl Inventory {
     ) -> Result<Option<Plan>, Vec<PlanError>> {
         let mut planner = Planner::new(&self.model, self.clone(), now);
         let result = match update {
-            Update::Peer { old, new } => planner.step_peer(old.as_ref(), new.as_ref()),
+            Update::Peer { old, new } => planner.step_peer(old.as_deref(), new.as_deref()),
             Update::Service { old, new } => planner.plan_service_step(old.as_ref(), new.as_ref()),
             // A removal may free a default MAC address, and only a full plan can return it to the
             // endpoint that had to use a fallback.
@@ -111,8 +111,20 @@ impl Plan {
 impl Planner<'_> {
     /// Plans the addition, change or removal of a peer. The peers determine the underlay's IP
     /// version, so a full plan is needed for the only peer and for a peer of another IP version.
-    fn step_peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
+    /// Only a full plan assigns the addresses of host names.
+    fn step_peer(
+        &mut self,
+        old: Option<&config::PeerConfig>,
+        new: Option<&config::PeerConfig>,
+    ) -> Option<()> {
         let model = self.old;
+        if !model.dynamic_peers.is_empty() {
+            return None;
+        }
+        let with_ip = |peer: &config::PeerConfig| Some(peer.at(peer.address.ip()?));
+        let old = transpose_lookup(old.map(with_ip))?;
+        let new = transpose_lookup(new.map(with_ip))?;
+        let (old, new) = (old.as_ref(), new.as_ref());
         let underlay = model.underlay.as_ref()?;
         let fits_underlay = |peer: &config::Peer| {
             let same_family = peer.address.is_ipv4() == underlay.address.is_ipv4();

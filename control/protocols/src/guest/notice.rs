@@ -49,6 +49,12 @@ pub enum Notice {
         /// How many more hosts may pass it on.
         hops: u8,
     },
+    /// Holds a NAT mapping and tests an encrypted tunnel.
+    Keepalive,
+    /// The reply to a keepalive.
+    KeepaliveReply,
+    /// The sender needs new keys, and cannot connect to the receiver for them.
+    RekeyRequest,
 }
 
 impl Notice {

@@ -15,6 +15,7 @@ pub(super) fn of_network(model: &Model, network: &Network) -> Bars {
     let has_lan = model.has_lan_port(name);
     Bars::NONE
         .with(Features::TUNNEL_LEARNING, has_lan || model.network_config(name).learning)
+        .with(Features::FRAGMENTS, model.network_config(name).fragment)
         .with(Features::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
         .with(Features::LEARNS_ADDRESSES, model.learns_guest_addresses(network))
 }

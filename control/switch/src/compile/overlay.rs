@@ -90,10 +90,13 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
     let mut networks: Vec<_> =
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
+    // Only encrypted traffic follows a peer to an address that is not its configured one.
+    let destination = paths.address(peer);
+    networks.retain(|network| network.sealed || destination == peer.spec.known_address());
     networks.sort_unstable();
     let outer_headers = |macs| {
         let source = underlay.address;
-        let destination = peer.spec.address;
+        let destination = destination?;
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(outer_headers).collect();
@@ -168,7 +171,8 @@ pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
 }
 
 fn alias_addresses(peer: &Peer) -> impl Iterator<Item = Address> {
-    [true, false].into_iter().map(|is_v4| alias(peer.spec.address.into(), is_v4))
+    let address = peer.spec.known_address();
+    [true, false].into_iter().filter_map(move |is_v4| Some(alias(address?.into(), is_v4)))
 }
 
 /// Removes a network's VNI from the lookup table, unless it now belongs to another network.

@@ -146,8 +146,12 @@ pub(super) fn underlay_spec(
     let port = underlay.spec.vxlan_port;
     let has_esp = overlays().any(|network| network.spec.is_encrypted());
     let inner_mtu = |mtu| overlay_mtu(mtu, address.is_ipv6(), false);
-    let mtu = overlays().map(|network| network.spec.mtu).max();
-    let names_with_mtu = |mtu| overlays().filter(move |n| n.spec.mtu == mtu).map(|n| &*n.spec.name);
+    let unfragmented =
+        || overlays().filter(|network| !model.network_config(&network.spec.name).fragment);
+    let fragments = unfragmented().count() < overlays().count();
+    let mtu = unfragmented().map(|network| network.spec.mtu).max();
+    let names_with_mtu =
+        |mtu| unfragmented().filter(move |n| n.spec.mtu == mtu).map(|n| &*n.spec.name);
     let required_mtu = mtu.and_then(|mtu| {
         let overhead = u16::MAX - inner_mtu(Mtu::new(u16::MAX)?)?.bytes();
         let outer_mtu = Mtu::new(mtu.bytes().saturating_add(overhead))?;
@@ -168,6 +172,7 @@ pub(super) fn underlay_spec(
             vnis,
             published: dsr_ports,
             direct_return,
+            fragments,
         },
         required_mtu,
     })

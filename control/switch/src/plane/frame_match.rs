@@ -47,6 +47,8 @@ pub(super) struct Tunnels {
     pub(super) published: BTreeSet<(xdp::Transport, u16)>,
     /// Whether published ports use direct server return.
     pub(super) direct_return: bool,
+    /// Whether a network's outer packets may be fragmented, which needs UDP sockets.
+    pub(super) fragments: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -78,7 +80,7 @@ impl FrameMatch<'_> {
     pub(super) fn excludes_xdp(&self) -> bool {
         match self {
             Self::All(io) | Self::Macs { io, .. } => *io == Io::AfPacket,
-            Self::Tunnels(io, _) => *io == Transport::Udp,
+            Self::Tunnels(io, tunnels) => *io == Transport::Udp || tunnels.fragments,
         }
     }
 
@@ -137,8 +139,17 @@ impl Tunnels {
     pub(super) fn for_test(host: u8, vni: u32) -> Self {
         let address = [192, 0, 2, host].into();
         let vnis = Vni::new(vni).into_iter().collect();
-        let (other_address, has_esp, published, direct_return) = Default::default();
-        Self { address, other_address, port: 4789, has_esp, vnis, published, direct_return }
+        let (other_address, has_esp, published, direct_return, fragments) = Default::default();
+        Self {
+            address,
+            other_address,
+            port: 4789,
+            has_esp,
+            vnis,
+            published,
+            direct_return,
+            fragments,
+        }
     }
 }
 

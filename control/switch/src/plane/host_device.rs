@@ -81,7 +81,7 @@ impl HostDevice {
                 Self::Parent { io: old, macs: before, .. },
                 Self::Parent { io: new, macs: after, .. },
             ) => old != new || before.is_some() != after.is_some(),
-            // The queue key has the device's name, the I/O mode, the address and the UDP port.
+            // The queue key has the device's name, the I/O mode and the sockets' settings.
             (Self::Underlay { .. }, Self::Underlay { .. }) => self.queue_key() != other.queue_key(),
             _ => self.is_lan() != other.is_lan(),
         }
@@ -125,8 +125,11 @@ impl DeviceKind for HostDevice {
         Some(match self {
             Self::Existing { netns, name, io, .. } => format!("device {io:?} {name} {netns:?}"),
             Self::Parent { name, io, .. } => format!("parent {io:?} {name}"),
-            Self::Underlay { name, io, tunnels: Tunnels { address, port, .. }, .. } => {
-                format!("underlay {io:?} {name} {address} {port}")
+            Self::Underlay {
+                name, io, tunnels: Tunnels { address, port, fragments, .. }, ..
+            } => {
+                let suffix = if *fragments { " fragments" } else { "" };
+                format!("underlay {io:?} {name} {address} {port}{suffix}")
             }
         })
     }

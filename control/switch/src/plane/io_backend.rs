@@ -207,9 +207,8 @@ fn open_sockets(
             packet_sockets(request, frames_to_receive(request), request.receiver_count())?;
         return Ok(OpenedBackend::from_sockets(request, share_out(request, &sockets), false, why));
     };
-    let open_udp = |port| {
-        udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
-    };
+    let open_udp =
+        |port| udp_queues(request.netns, request.workers.len(), request.port, tunnels, port);
     let mut queues = vxlan_queues(request, tunnels)?;
     if queues.is_empty() {
         queues.extend(open_udp(tunnels.port)?);
@@ -230,8 +229,13 @@ fn vxlan_queues(
 ) -> Result<Vec<Box<dyn Port>>, IoBackendError> {
     let miss_queues = vxlan::open(request.resources, tunnels.local_socket(), request.workers.len());
     let options = udp::socket::Options::on(tunnels.address, tunnels.port);
-    let to_udp_port =
-        |queue| Ok(udp::port(request.port, udp::socket::with_senders(&options, queue)?));
+    let to_udp_port = |queue| {
+        let sockets = udp::socket::with_senders(&options, queue)?;
+        if tunnels.fragments {
+            sockets.allow_fragments()?;
+        }
+        Ok(udp::port(request.port, sockets))
+    };
     miss_queues.into_iter().flatten().map(to_udp_port).collect()
 }
 
@@ -239,11 +243,15 @@ pub(super) fn udp_queues(
     netns: &Netns,
     workers: usize,
     id: PortId,
-    address: IpAddr,
+    tunnels: &Tunnels,
     port: u16,
 ) -> Result<impl Iterator<Item = Box<dyn Port>> + use<>, IoBackendError> {
+    let address = tunnels.address;
     let options = udp::socket::Options { workers, ..udp::socket::Options::on(address, port) };
     let sockets = netns.run(|| udp::socket::open(&options))??;
+    if tunnels.fragments {
+        sockets.iter().try_for_each(udp::socket::Sockets::allow_fragments)?;
+    }
     let queues = Vec::from_iter(sockets.into_iter().map(|sockets| udp::Queue::new(id, sockets)));
     if port == wire::esp::UDP_PORT {
         steer_esp(queues[0].descriptors()[0], address, workers);

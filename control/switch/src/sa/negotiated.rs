@@ -70,6 +70,16 @@ impl NegotiatedSas {
         self.inbound.iter().map(|(_, end)| end)
     }
 
+    pub(crate) fn peer(&self) -> PeerId {
+        self.peer
+    }
+
+    /// The packets that these SAs have sent and received.
+    pub(crate) fn packet_counts(&self) -> [u64; 2] {
+        let sent = self.outbound.values().map(|(_, end)| end.packets());
+        [sent.fold(0, u64::wrapping_add), self.inbound().map(|end| end.packets()).sum()]
+    }
+
     /// The traffic counters of the outbound SAs.
     pub fn usage(&self) -> impl Iterator<Item = Usage> {
         let peer = self.peer;

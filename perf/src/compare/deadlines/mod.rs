@@ -18,6 +18,7 @@ mod requests;
 mod rig;
 mod scale;
 mod server;
+mod sites;
 mod swarm;
 mod systemd;
 
@@ -84,6 +85,9 @@ const MEASUREMENTS: &[Measurement] = &[
     ("overlay", "gap while publishing, encrypted", 200, |rig| overlay::port_publishing_gap(rig, Some(Agreed))),
     ("overlay", "rekeying interval, set to 1 s", 2000, overlay::mean_rekey_interval),
     ("overlay", "key exchange refuses an unknown address", 2500, overlay::key_refusal_time),
+    ("sites", "NAT mapping gets another port", 10_000, |rig| sites::remapping_time(rig, sites::SAME_ADDRESS)),
+    ("sites", "NAT mapping gets another address", 10_000, |rig| sites::remapping_time(rig, sites::OTHER_ADDRESS)),
+    ("sites", "the reachable host restarts", 10_000, sites::restart_time),
     ("cluster", "killed host is reported dead", 5000, cluster::failure_detection_time),
     ("cluster", "restarted host is reported alive", 1000, cluster::recovery_detection_time),
     ("cluster", "backend's health reaches a peer", 1000, cluster::health_propagation_time),

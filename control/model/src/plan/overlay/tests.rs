@@ -448,3 +448,49 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_host_name_gives_a_peer_an_unused_address_of_the_underlays_version() {
+    let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+                [[peer]]\nname = \"b\"\naddress = \"b.example\"\n\
+                [[peer]]\nname = \"c\"\naddress = \"192.0.2.13\"\n";
+    let mut inventory = Inventory::default();
+    for (resolved, expected) in [
+        (&[][..], "0.0.0.0"),
+        (&["2001:db8::12", "192.0.2.11", "192.0.2.13"], "0.0.0.0"),
+        (&["2001:db8::12", "192.0.2.13", "192.0.2.22"], "192.0.2.22"),
+        (&["192.0.2.12", "192.0.2.22"], "192.0.2.22"),
+        (&["192.0.2.12"], "192.0.2.12"),
+    ] {
+        let (mut desired, _) = Desired::of(&Configuration::parse(text, "test").unwrap(), &[]);
+        let addresses = resolved.iter().map(|address| address.parse().unwrap()).collect();
+        desired.set_resolved_names([("b.example".to_owned(), addresses)].into());
+        inventory = inventory.plan(&desired, std::time::Duration::ZERO).unwrap().next;
+        let peer = &inventory.model().peers["b"];
+        assert_eq!(peer.spec.address.to_string(), expected, "{resolved:?}");
+        assert_eq!(inventory.model().peer_config(peer).to_json()["address"], "b.example");
+    }
+}
+
+#[test]
+fn a_network_has_an_mtu_of_1500_only_while_it_fragments() {
+    let mut inventory = Inventory::default();
+    for (keys, expected) in [
+        ("", Some(1450)),
+        ("fragment = true", Some(1500)),
+        ("", Some(1450)),
+        ("fragment = true\nmtu = 9000", Some(9000)),
+        ("mtu = 9000", None),
+        ("fragment = true\nmtu = 65535", None),
+    ] {
+        let text = format!(
+            "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+             [[network]]\nname = \"n\"\ndriver = \"overlay\"\n{keys}"
+        );
+        let (desired, _) = Desired::of(&Configuration::parse(&text, "test").unwrap(), &[]);
+        let next = inventory.plan(&desired, std::time::Duration::ZERO).ok().map(|plan| plan.next);
+        let mtu = next.as_ref().map(|next| next.model().networks["n"].spec.mtu.bytes());
+        assert_eq!(mtu, expected, "{keys}");
+        inventory = next.unwrap_or(inventory);
+    }
+}

@@ -153,9 +153,8 @@ fn masqueraded_addresses<'m>(
     let mut includes_host = false;
     let mut multihomed = BTreeSet::new();
     for member in members.filter(|_| network.publishes) {
-        addresses.extend(
-            member.peer().and_then(|peer| model.peers.get(peer)).map(|peer| peer.spec.address),
-        );
+        addresses
+            .extend(member.peer().and_then(|peer| model.peers.get(peer)?.spec.known_address()));
         // Another host relays it back.
         addresses.extend(
             model
@@ -202,7 +201,9 @@ pub(crate) fn published_ports(
             peer.segments.contains(&service.segment) || is_cluster_wide(model, paths, service, peer)
         });
         let mut hosts = Vec::from_iter(
-            peers.filter(|peer| is_serving(Some(&peer.spec.name))).map(|peer| peer.spec.address),
+            peers
+                .filter(|peer| is_serving(Some(&peer.spec.name)))
+                .filter_map(|peer| peer.spec.known_address()),
         );
         if is_serving(None) {
             hosts.extend(own_addresses(model, &paths.host_addresses));

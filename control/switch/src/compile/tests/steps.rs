@@ -108,7 +108,7 @@ fn stored_object(kind: Kind, body: Value) -> Stored {
 fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Update {
     match kind {
         Kind::Peer => {
-            let parse = |body: Value| config::Peer::from_json(body).unwrap();
+            let parse = |body: Value| Arc::new(config::PeerConfig::from_json(body).unwrap());
             Update::Peer { old: old.map(parse), new: new.map(parse) }
         }
         Kind::Endpoint => {

@@ -98,9 +98,9 @@ impl<'a> UnderlayPort<'a> {
             }
             EspSockets::Open | EspSockets::Failed { .. } => return Ok(()),
         };
-        let result = Netns::current().map_err(Into::into).and_then(|netns| {
-            io_backend::udp_queues(&netns, workers.len(), id, tunnels.address, UDP_PORT)
-        });
+        let result = Netns::current()
+            .map_err(Into::into)
+            .and_then(|netns| io_backend::udp_queues(&netns, workers.len(), id, tunnels, UDP_PORT));
         let queues = match result {
             Ok(queues) => queues,
             Err(error) => {

@@ -1,0 +1,54 @@
+//! Periodic work for the peers whose addresses can change: those behind NAT, and those with a host
+//! name.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use config::PeerAddress;
+use switch::SwitchError;
+use switch::plane::sum;
+
+use super::{ClusterHooks, LocalState};
+use crate::Error;
+
+impl LocalState {
+    /// Sends keepalives, renews the keys of peers that stay silent, and applies new addresses.
+    pub(crate) fn maintain_peers(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+    ) -> Result<(), SwitchError> {
+        for peer in self.switch.maintain_tunnels()? {
+            self.keys.thread.rekey(peer);
+        }
+        let names = self.rx_packets_by_host_name();
+        if self.peer_names.poll(&names, Instant::now()) {
+            match self.replan(cluster) {
+                Err(Error::Switch(error)) => return Err(error),
+                Err(error) => {
+                    tracing::error!(%error, "cannot apply the address of a peer's host name")
+                }
+                Ok(()) => {}
+            }
+        }
+        // The key exchange accepts connections from the addresses that tunnels have followed.
+        let mut paths = self.switch.peer_paths().negotiated_paths().values();
+        if paths.any(|path| path.destination().is_some())
+            || !self.model().dynamic_peers().is_empty()
+        {
+            self.update_key_peers();
+        }
+        Ok(())
+    }
+
+    fn rx_packets_by_host_name(&self) -> BTreeMap<String, u64> {
+        let mut names = BTreeMap::new();
+        for config in self.model().dynamic_peers().values() {
+            let PeerAddress::Name(name) = &config.address else { continue };
+            let peer = self.model().peers.get(&config.name);
+            let counters = peer.and_then(|peer| self.switch.plane.tunnel_counters(peer.id));
+            *names.entry(name.clone()).or_default() +=
+                counters.map_or(0, |counters| sum(counters, |worker| worker.rx_packets.read()));
+        }
+        names
+    }
+}

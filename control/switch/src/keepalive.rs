@@ -1,0 +1,266 @@
+//! Keepalives in the encrypted tunnels to static peers. They hold NAT mappings, show the peer a new
+//! mapping, and find tunnels that do not carry packets both ways.
+//!
+//! A path with NAT gets one every two seconds. Any other gets them only while this host sends and
+//! receives nothing, or the peer does. Time is counted in rounds, so that a stalled control thread
+//! reports no fault.
+
+use std::collections::BTreeMap;
+
+use dataplane::ids::PortId;
+use dataplane::pipeline::Egress;
+use keys::PeerId;
+use pipelines::tables::Role;
+use protocols::guest::Event;
+use protocols::guest::notice::Notice;
+use protocols::snooping::Outgoing;
+
+use crate::sa::negotiated::NegotiatedSas;
+use crate::{Switch, SwitchError};
+
+/// The rounds between keepalives on a working path with NAT.
+const NAT_INTERVAL: u32 = 2;
+/// The rounds of sending without receiving after which a path without NAT is tested.
+const ONE_WAY_ROUNDS: u32 = 3;
+/// How many rounds a reply vouches for a path without NAT.
+const REPLY_LIFETIME: u32 = 10;
+/// A tunnel is faulty after this many keepalives without a reply.
+const MAX_LOST: u32 = 4;
+/// The rounds between requests for new keys while a tunnel is faulty.
+const REKEY_INTERVAL: u32 = 5;
+/// After this many lost keepalives, they are sent only every [`SLOW_INTERVAL`] rounds.
+const MAX_FAST_RETRIES: u32 = 60;
+const SLOW_INTERVAL: u32 = 5;
+
+/// How a tunnel fails to carry packets both ways.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[non_exhaustive]
+pub enum Fault {
+    /// The peer's keepalives arrive, and this host's get no reply.
+    #[display(
+        "carries packets one way only: the peer's arrive here, but this host's do not reach it"
+    )]
+    ReceivesOnly,
+    /// Nothing arrives, so it is unknown whether the peer receives.
+    #[display(
+        "carries packets one way at most: this host sends, but nothing arrives from the peer"
+    )]
+    ReceivesNothing,
+}
+
+pub(crate) type Keepalives = BTreeMap<PortId, Schedule>;
+
+/// The keepalive state of one tunnel. It does no I/O.
+#[derive(Debug, Default)]
+pub(crate) struct Schedule {
+    /// The packets sent and received by the last round.
+    counts: [u64; 2],
+    /// The rounds since this host began to send without receiving.
+    one_way_rounds: u32,
+    /// The rounds since the last reply.
+    reply_age: Option<u32>,
+    /// The rounds since the peer's last keepalive.
+    request_age: Option<u32>,
+    /// The rounds since the first keepalive without a reply, including that round.
+    unanswered_rounds: u32,
+}
+
+impl Switch {
+    /// Follows the peers behind NAT, and sends the keepalives that are due. Returns the peers that
+    /// may have lost their keys, and cannot report that. Call it once a second.
+    pub fn maintain_tunnels(&mut self) -> Result<Vec<PeerId>, SwitchError> {
+        let paths = self.peers.paths.negotiated_paths().clone();
+        self.peers.keepalives.retain(|port, _| paths.contains_key(port));
+        let mut silent_peers = Vec::new();
+        for (port, path) in paths {
+            self.follow_peer(port)?;
+            let sas = self.peers.paths.negotiated_sas(port).filter(|sas| sas.sealing.is_some());
+            let Some(sas) = sas else {
+                self.peers.keepalives.remove(&port);
+                continue;
+            };
+            let has_nat = path.path().has_nat();
+            let schedule = self.peers.keepalives.entry(port).or_default();
+            let old_fault = schedule.fault();
+            let is_due = schedule.tick(sas.packet_counts(), has_nat);
+            if has_nat && schedule.needs_keys() {
+                silent_peers.push(sas.peer());
+            }
+            if let (None, Some(fault)) = (old_fault, schedule.fault()) {
+                tracing::warn!(peer = self.peer_name(port), "the tunnel {fault}");
+            }
+            if is_due {
+                self.send_notice(port, &Notice::Keepalive);
+            }
+        }
+        Ok(silent_peers)
+    }
+
+    /// Handles a keepalive, its reply or a request for keys. Returns the peer that has asked for
+    /// keys, if any. A notice that has not come through an encrypted tunnel is ignored.
+    pub fn receive_tunnel_notice(
+        &mut self,
+        event: &Event,
+        notice: &Notice,
+    ) -> Result<Option<PeerId>, SwitchError> {
+        let port = event.from;
+        let tables = self.plane.tables();
+        let segment = tables.port(event.subject).role.segment();
+        if !tables.port(port).role.encrypts(segment)
+            || self.peers.paths.negotiated_path(port).is_none()
+        {
+            return Ok(None);
+        }
+        self.follow_peer(port)?;
+        let schedule = self.peers.keepalives.entry(port).or_default();
+        match notice {
+            Notice::Keepalive => {
+                schedule.request_age = Some(0);
+                let frame = Notice::KeepaliveReply.frame(0).into();
+                let reply =
+                    Outgoing { host: event.subject, to: Some(Egress { port, segment }), frame };
+                self.plane.send_from_host_stack(vec![reply]);
+            }
+            Notice::KeepaliveReply => {
+                let had_fault = schedule.fault().is_some();
+                schedule.on_reply();
+                if had_fault {
+                    tracing::info!(peer = self.peer_name(port), "the tunnel works again");
+                }
+            }
+            Notice::RekeyRequest => {
+                return Ok(self.peers.paths.negotiated_sas(port).map(NegotiatedSas::peer));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// How the encrypted tunnel to a static peer fails, if it does.
+    pub fn tunnel_fault(&self, peer: PortId) -> Option<Fault> {
+        self.peers.keepalives.get(&peer)?.fault()
+    }
+
+    /// Sends a notice to a peer. The peer may lack a network, so only the first keepalive is sent in
+    /// just one.
+    pub(crate) fn send_notice(&self, port: PortId, notice: &Notice) {
+        let tables = self.plane.tables();
+        let Role::Tunnel(tunnel) = &tables.port(port).role else { return };
+        let encrypted = tunnel.networks.iter().filter(|network| network.sealed);
+        let lost =
+            self.peers.keepalives.get(&port).map_or(0, |schedule| schedule.unanswered_rounds);
+        let count = if lost > 1 || *notice == Notice::RekeyRequest { usize::MAX } else { 1 };
+        let frames = encrypted.take(count).filter_map(|network| {
+            let host = tables.segment(network.segment)?.host.as_ref()?.port;
+            let to = Some(Egress { port, segment: network.segment });
+            Some(Outgoing { host, to, frame: notice.frame(0).into() })
+        });
+        self.plane.send_from_host_stack(frames.collect());
+    }
+
+    fn peer_name(&self, port: PortId) -> Option<&str> {
+        crate::next_hops::peer_by_port(self.inventory.model(), port).map(|peer| &*peer.name)
+    }
+}
+
+impl Schedule {
+    /// Begins a round with the SAs' packets sent and received. Returns whether a keepalive is due.
+    fn tick(&mut self, counts: [u64; 2], has_nat: bool) -> bool {
+        let [old_sent, old_received] = std::mem::replace(&mut self.counts, counts);
+        if counts[1] != old_received {
+            self.one_way_rounds = 0;
+        } else if counts[0] != old_sent || self.one_way_rounds > 0 {
+            self.one_way_rounds = self.one_way_rounds.saturating_add(1);
+        }
+        for age in [&mut self.reply_age, &mut self.request_age].into_iter().flatten() {
+            *age = age.saturating_add(1);
+        }
+        let is_reply_older = |rounds| self.reply_age.is_none_or(|age| age >= rounds);
+        let is_doubtful = self.one_way_rounds >= ONE_WAY_ROUNDS || self.request_age == Some(1);
+        let needs_reply = self.unanswered_rounds > 0
+            || has_nat && is_reply_older(NAT_INTERVAL)
+            || is_doubtful && is_reply_older(REPLY_LIFETIME);
+        self.unanswered_rounds = self.unanswered_rounds.saturating_add(needs_reply.into());
+        let rounds = self.unanswered_rounds;
+        needs_reply && (rounds <= MAX_FAST_RETRIES || rounds.is_multiple_of(SLOW_INTERVAL))
+    }
+
+    fn on_reply(&mut self) {
+        self.reply_age = Some(0);
+        self.unanswered_rounds = 0;
+    }
+
+    fn fault(&self) -> Option<Fault> {
+        let is_receiving =
+            self.request_age.is_some_and(|age| age < self.unanswered_rounds.min(2 * SLOW_INTERVAL));
+        let fault = if is_receiving { Fault::ReceivesOnly } else { Fault::ReceivesNothing };
+        (self.unanswered_rounds > MAX_LOST).then_some(fault)
+    }
+
+    fn needs_keys(&self) -> bool {
+        self.fault().is_some() && self.unanswered_rounds.is_multiple_of(REKEY_INTERVAL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates one round per character. Before it, `s` sends a packet, `b` also receives one, and
+    /// `k` receives a keepalive. `+` in `replies` answers the round's keepalive. The result has `k`
+    /// for a keepalive, or `O` or `N` for a fault.
+    fn simulate(has_nat: bool, traffic: &str, replies: &str) -> String {
+        let mut schedule = Schedule::default();
+        let [mut sent, mut received] = [0, 0];
+        let round = |(traffic, reply)| {
+            sent += u64::from(traffic != '.');
+            received += u64::from(matches!(traffic, 'b' | 'k'));
+            if traffic == 'k' {
+                schedule.request_age = Some(0);
+            }
+            let is_due = schedule.tick([sent, received], has_nat);
+            sent += u64::from(is_due);
+            if is_due && reply == '+' {
+                received += 1;
+                schedule.on_reply();
+            }
+            match schedule.fault() {
+                Some(Fault::ReceivesOnly) => 'O',
+                Some(Fault::ReceivesNothing) => 'N',
+                None if is_due => 'k',
+                None => '.',
+            }
+        };
+        traffic.chars().zip(replies.chars()).map(round).collect()
+    }
+
+    #[test]
+    fn a_path_with_nat_always_gets_keepalives() {
+        assert_eq!(simulate(true, "....bbbb", "++++++++"), "k.k.k.k.");
+    }
+
+    #[test]
+    fn a_path_without_nat_gets_keepalives_only_in_doubt() {
+        assert_eq!(simulate(false, "....bbbb....", "++++++++++++"), "............");
+        assert_eq!(simulate(false, "ssssssssssssss", "++++++++++++++"), "..k.........k.");
+        assert_eq!(simulate(false, ".k.k........", "++++++++++++"), ".k..........");
+    }
+
+    #[test]
+    fn lost_keepalives_show_which_direction_works() {
+        assert_eq!(simulate(true, "..........", "+-------++"), "k.kkkkNNk.");
+        assert_eq!(simulate(true, "kk........", "+-------++"), "k.kkkkNNk.");
+        assert_eq!(simulate(true, "kkkkkkkkkk", "+-------++"), "k.kkkkOOk.");
+        assert_eq!(simulate(false, "s.........", "--------++"), "..kkkkNNk.");
+    }
+
+    #[test]
+    fn a_silent_peer_gets_fewer_keepalives_and_new_keys_every_five_rounds() {
+        let mut schedule = Schedule::default();
+        let rounds =
+            Vec::from_iter((0..100).map(|_| (schedule.tick([0, 0], true), schedule.needs_keys())));
+        assert_eq!(rounds.iter().filter(|(is_due, _)| *is_due).count(), 60 + 8);
+        let rekeys = (1..).zip(&rounds).filter(|(_, (_, needs_keys))| *needs_keys);
+        assert!(rekeys.map(|(round, _)| round).eq((5..=100).step_by(5)));
+    }
+}
