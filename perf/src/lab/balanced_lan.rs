@@ -67,7 +67,8 @@ impl BalancedLan {
         let router = new_host(lab, "router")?;
         router.set_sysctl("ipv4/ip_forward", "1")?;
         router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
-        router.run("ip", "link add lan up type bridge")?;
+        // Without an address of its own, a bridge changes it when the port that has it leaves.
+        router.run("ip", "link add lan up address 02:00:00:00:50:01 type bridge")?;
         add_addresses(&router, "lan", Site::Lan, 1)?;
         let behind_router = |name, site, number| -> Result<_> {
             let host = new_host(lab, name)?;

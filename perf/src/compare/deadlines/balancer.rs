@@ -2,8 +2,11 @@
 //! connections.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use serde_json::Value;
 
 use super::Results;
 use super::footprint::process_memory;
@@ -13,7 +16,7 @@ use crate::lab::daemon::Daemon;
 use crate::lab::host::Container;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::http::Server;
-use crate::lab::{Result, process, write_file};
+use crate::lab::{Error, Result, process, query, write_file};
 
 const PARENT: &str = "parent = \"eth0\"";
 const DIRECT_PORT_80: &str = "ports = [80]\nforwarding = \"direct\"";
@@ -45,7 +48,7 @@ pub(super) fn keepalived_takeover_time(rig: &Rig<'_>) -> Result<Duration> {
     let _backup = start_keepalived(rig, second, 100)?;
     let api = balanced_lan::api_socket(&rig.lab, second);
     rig.wait_long("the backup runs", &mut || {
-        Ok(!rig.run_cli(&api, "status --json")?.contains("keepalived is not running"))
+        Ok(!status(&api)?.to_string().contains("keepalived is not running"))
     })?;
     balancers.takeover_time(rig)
 }
@@ -89,7 +92,7 @@ impl Balancers {
     fn takeover_time(&self, rig: &Rig<'_>) -> Result<Duration> {
         let api = balanced_lan::api_socket(&rig.lab, &self.hosts[1]);
         rig.wait_long("the second host is the standby", &mut || {
-            let service = &rig.show(&api, "status")?["services"][0];
+            let service = &status(&api)?["services"][0];
             Ok(service["holds_vips"] == false && service["ready"] != 0)
         })?;
         self.lan.router.run("ip", "link set dev lb-a nomaster")?;
@@ -101,6 +104,11 @@ impl Balancers {
         let connect = || std::net::TcpStream::connect_timeout(&vip, CONNECT_TIMEOUT).is_ok();
         rig.wait("a connection to the VIP", &mut || Ok(self.lan.far.netns().run(connect)?))
     }
+}
+
+fn status(api: &Path) -> Result<Value> {
+    let (_, body) = query::request(api, "GET", "/v1/status", "")?;
+    serde_json::from_str(&body).map_err(|_| Error::Shown(body))
 }
 
 /// Starts keepalived with the timers of `examples/keepalived.conf`.

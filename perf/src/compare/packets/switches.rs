@@ -124,6 +124,9 @@ pub(super) fn nftables_dnat(testbed: &Testbed<'_>) -> ConnectResult {
     let host = host_with_veths(testbed)?;
     host.set_sysctl("ipv4/ip_forward", "1")?;
     host.run("ip", &format!("address add {vip}/24 dev port0; route add {backend} dev port1"))?;
+    // The sink takes ARP requests too.
+    let mac = testbed.containers[1].link(DEVICE)?.mac;
+    host.run("ip", &format!("neighbour replace {backend} lladdr {mac} dev port1"))?;
     host.load_nft_rules(&format!(
         "table ip balancer {{ chain dnat_vip {{ type nat hook prerouting priority -100; \
          ip daddr {vip} udp dport 9 dnat to {backend}; }}; }}"

@@ -80,5 +80,5 @@ fn addresses_that_the_lan_may_use_are_reported() {
     assert_fixes(server, &format!("{network}ip_range = \"10.0.9.64/26\""), LAN, &[]);
     let service = "[[service]]\nname = \"s\"\nnetwork = \"n\"\nports = [80]\n\
                    backends = [{ endpoint = \"left\" }]";
-    assert_fixes(service, &network, LAN, &["`ip_range = ", "endpoints"]);
+    assert_fixes(service, &network, LAN, &["`ip_range = ", "addresses of the servers"]);
 }
