@@ -10,32 +10,32 @@
 //! | addresses, ports, DSCP, ingress port | has them in its key |
 //! | the tables and the clock's second | is emptied when they change |
 //! | conntrack entries | compares their state words for every packet |
+//! | the FDB, and clients' next hops | is emptied when a learned address moves or is removed |
 //! | state that `stateful` declares uncacheable | leaves such packets to the slow path, and is emptied when there are more of them |
 //! | the length | checks the MTU for every packet |
-//! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the slow path |
+//! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; a source that is not learned; anything from a trunk, or on the way to the gateway or a relay | leaves such packets to the slow path |
 //!
 //! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
 
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::flows::{Decision, DeviceId, Segment};
-use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Emitted, Step, Untraced, Verdict};
 
 use dataplane::wire::tcp;
 
 pub use crate::context::flow_cache::FlowCache;
-use crate::context::flow_cache::{Context, Outcome};
+use crate::context::flow_cache::{Context, Outcome, SecondEntry};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::nat::published;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{Reads, Witness};
-use crate::tables::fdb::Key;
+use crate::tables::fdb::{Entry, Key};
 use crate::tables::policy::Policy;
-use crate::tables::services::Listener;
+use crate::tables::services::{Lan, Listener};
 use crate::tables::{Role, Tables};
 use crate::{acl, egress, stateful};
 
@@ -44,24 +44,31 @@ use crate::{acl, egress, stateful};
 #[inline(always)]
 pub(crate) fn should_use_cache(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_cacheable_stage(state, from)
-        && has_static_macs(from)
+        && has_cacheable_role(from)
         && state.cache.as_mut().is_some_and(|cache| cache.should_use(packets))
 }
 
 #[inline(always)]
-fn has_static_macs(from: &Origin<'_>) -> bool {
-    !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
+fn has_cacheable_role(from: &Origin<'_>) -> bool {
+    matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
-/// Rewrites a packet as the slow path would and returns its egress, if its flow is cached and
-/// `accepts` approves that egress.
+/// A counter that invalidates the cache. It changes with the FDB and with clients' next hops. It is
+/// read once per batch, so the worker that makes such a change also clears its own cache.
+#[inline(always)]
+pub(crate) fn mac_generation(state: &WorkerState) -> u64 {
+    state.fdb.generation() + state.connections.next_hop_generation()
+}
+
+/// Rewrites a packet as the slow path would and returns its verdict, if its flow is cached and
+/// `accepts` approves its egress.
 #[inline(always)]
 pub(crate) fn forward_cached(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &mut Packet,
     accepts: impl FnOnce(Egress) -> bool,
-) -> Option<Egress> {
+) -> Option<Verdict> {
     let cache_key = Context::new(from.id, from.segment, None);
     let bytes = packet.data().len() as u64;
     state.cache.as_ref()?.replay(cache_key, packet, |outcome| {
@@ -81,17 +88,25 @@ pub(crate) fn decide_and_cache(
     walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
 ) -> Step<Verdict> {
     let old_headers = begin_miss(state, packet);
-    let allowed_ct_misses = u32::from(is_from_non_backend(from, addresses, packet));
+    let allowed_ct_misses = u32::from(first_lookup_misses(tables, from, addresses, packet));
     let decision = walk(state, packet);
-    // Only bridged packets are cached. For all others, the slow path returns `Break`.
-    if let Continue(Verdict::Forward(egress)) = decision
-        && has_static_macs(from)
+    let egress = match decision {
+        // Routed packets are not cached. For them, the slow path returns `Break`.
+        Continue(Verdict::Forward(egress)) | Break(Verdict::Reply(egress)) => egress,
+        _ => return decision,
+    };
+    if has_cacheable_role(from)
+        && has_learned(state, from, addresses)
         && !published::is_relayed(from, addresses)
         && !stateful::uncacheable_stage_reads(state, from, packet.data(), packet.layers)
-        && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
-        let cache_key = Context::new(from.id, from.segment, None);
-        cache_decision(state, tables, cache_key, allowed_ct_misses, old_headers, packet, egress);
+        let miss = Miss {
+            context: Context::new(from.id, from.segment, None),
+            old_headers,
+            allowed_ct_misses,
+            is_hairpin: decision.is_break(),
+        };
+        cache_decision(state, tables, &miss, packet, egress);
     }
     decision
 }
@@ -126,7 +141,9 @@ pub(crate) fn check_egress(
         {
             let old_headers = begin_miss(state, packet);
             check_uncached(state, packet)?;
-            cache_decision(state, tables, cache_key, 0, old_headers, packet, egress);
+            let miss =
+                Miss { context: cache_key, old_headers, allowed_ct_misses: 0, is_hairpin: false };
+            cache_decision(state, tables, &miss, packet, egress);
         }
         Continue(())
     })
@@ -134,7 +151,11 @@ pub(crate) fn check_egress(
 
 #[inline(always)]
 fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
-    state.connections.holds(outcome.nat_witness) && state.flows.holds(outcome.acl_witness)
+    let second_table = match outcome.second_entry {
+        SecondEntry::Acl => &state.flows,
+        SecondEntry::Snat => &state.connections,
+    };
+    state.connections.holds(outcome.nat_witness) && second_table.holds(outcome.second_witness)
 }
 
 /// Whether a cached decision still holds. If so, the packet's bytes are added to its ACL flow.
@@ -143,11 +164,20 @@ fn confirm_hit(state: &WorkerState, outcome: &Outcome, is_received: bool, bytes:
     if !is_conntrack_unchanged(state, outcome) {
         return false;
     }
-    let meter = outcome.acl_witness.meter();
-    if meter != Witness::NONE.meter() {
+    let meter = outcome.second_witness.meter();
+    if meter != Witness::NONE.meter() && outcome.second_entry == SecondEntry::Acl {
         state.flows.add_bytes(meter, is_received, bytes);
     }
     true
+}
+
+/// A packet that has missed the cache and passed the slow path.
+struct Miss {
+    context: Context,
+    old_headers: Option<Segment>,
+    /// How many NAT lookups may have found no conntrack entry.
+    allowed_ct_misses: u32,
+    is_hairpin: bool,
 }
 
 /// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the
@@ -156,39 +186,44 @@ fn confirm_hit(state: &WorkerState, outcome: &Outcome, is_received: bool, bytes:
 fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
         cache.count_miss();
+        cache.snat_reads.take();
     }
     state.connection_reads.take();
     state.flow_reads.take();
-    let is_mid_connection =
-        |segment: &Segment| segment.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
-    Segment::parse(DeviceId::NONE, packet.data()).filter(is_mid_connection)
+    parse_mid_connection(packet)
 }
 
-/// Caches the forwarding decision after a cache miss. At most `allowed_misses` NAT lookups may have
-/// found no conntrack entry.
+/// The headers of a UDP datagram, or of a TCP segment without SYN, FIN and RST. This excludes every
+/// error and reset that the slow path sends in a packet's place.
+fn parse_mid_connection(packet: &Packet) -> Option<Segment> {
+    let segment = Segment::parse(DeviceId::NONE, packet.data())?;
+    (segment.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0).then_some(segment)
+}
+
+/// Caches the forwarding decision after a cache miss.
 #[inline(never)]
 fn cache_decision(
     state: &mut WorkerState,
     tables: &Tables,
-    context: Context,
-    allowed_misses: u32,
-    old_headers: Option<Segment>,
+    miss: &Miss,
     packet: &Packet,
     egress: Egress,
 ) {
-    let witnesses = witness(state.connection_reads.get(), allowed_misses)
-        .zip(witness(state.flow_reads.get(), 0));
-    let outcome =
-        witnesses.map(|(nat_witness, acl_witness)| Outcome { egress, nat_witness, acl_witness });
+    let Some(old_headers) = &miss.old_headers else { return };
+    let Some(nat_witness) = witness(state.connection_reads.get(), miss.allowed_ct_misses) else {
+        return;
+    };
+    let Some((second_entry, second_witness)) = second_witness(state) else { return };
+    let mtu = egress::room(tables.port(egress.port), egress.segment, packet).bytes();
+    let is_hairpin = miss.is_hairpin;
+    let outcome = Outcome { egress, is_hairpin, mtu, nat_witness, second_witness, second_entry };
     // A packet that has changed its connection's conntrack state is not typical of its flow, so it
     // is not cached.
-    if let Some(outcome) = outcome.filter(|outcome| is_conntrack_unchanged(state, outcome))
+    if is_conntrack_unchanged(state, &outcome)
         && let Some(cache) = &mut state.cache
-        && let Some(old_headers) = old_headers
-        && let Some(new_headers) = Segment::parse(DeviceId::NONE, packet.data())
+        && let Some(new_headers) = parse_mid_connection(packet)
     {
-        let mtu = egress::room(tables.port(egress.port), egress.segment, packet).bytes();
-        cache.insert(context, &Decision::between(&old_headers, &new_headers, mtu), outcome);
+        cache.insert(miss.context, &Decision::between(old_headers, &new_headers, mtu), outcome);
     }
 }
 
@@ -198,22 +233,42 @@ fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> O
     (count <= allowed_misses + u32::from(last_witness != Witness::NONE)).then_some(last_witness)
 }
 
-/// Whether a packet is bridged and its sender is not a backend. NAT's lookup of it as a reply then
-/// misses until the tables change.
-fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
-    let source_listener = || {
-        let headers = Headers::of(packet)?;
-        let socket = Ends::read(packet.data(), &headers)?.source;
-        Some(Listener { protocol: headers.protocol, socket })
-    };
-    addresses.destination != from.gateway_mac
-        && from.services.is_some_and(|services| {
-            source_listener().is_some_and(|listener| !services.has_backend(listener))
-        })
+/// The ACL or SNAT entry that a cached decision depends on; `None` if it depends on several.
+fn second_witness(state: &WorkerState) -> Option<(SecondEntry, Witness)> {
+    let acl_witness = witness(state.flow_reads.get(), 0)?;
+    match witness(state.cache.as_ref()?.snat_reads.get(), 0)? {
+        Witness::NONE => Some((SecondEntry::Acl, acl_witness)),
+        snat_witness => (acl_witness == Witness::NONE).then_some((SecondEntry::Snat, snat_witness)),
+    }
 }
 
-/// The port of a packet's destination MAC address, unless that is a learned one.
-fn configured_port(tables: &Tables, segment: SegmentId, packet: &Packet) -> Option<PortId> {
-    let destination = MacAddr(*packet.data().first_chunk()?);
-    tables.stations.find(Key::new(segment, destination)?)
+/// Whether NAT's first lookup of a packet misses until the tables change. A bridged packet is looked
+/// up as a backend's reply, and one for the gateway as a request.
+fn first_lookup_misses(
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &Packet,
+) -> bool {
+    let Some((services, headers)) = from.services.zip(Headers::of(packet)) else { return false };
+    let Some(ends) = Ends::read(packet.data(), &headers) else { return false };
+    let [source, destination] = [ends.source, ends.destination]
+        .map(|socket| Listener { protocol: headers.protocol, socket });
+    let bridge_mac = services.lan().and_then(Lan::bridge_mac);
+    let is_for_gateway = addresses.destination == from.gateway_mac
+        || bridge_mac.is_some_and(|mac| mac.to_u64() == addresses.destination);
+    if is_for_gateway {
+        services.find(destination).is_none()
+            && !services.has_backend(destination)
+            && !tables.is_entry(ends.destination.address)
+    } else {
+        !services.has_backend(source)
+    }
+}
+
+/// Whether the sender's later frames in this second need no MAC learning.
+fn has_learned(state: &WorkerState, from: &Origin<'_>, addresses: MacAddresses) -> bool {
+    let entry = Entry { port: from.id, generation: from.port.generation };
+    let is_fresh = |key| state.fdb.is_fresh(key, entry, state.tick);
+    !from.port.learns || Key::of_word(from.segment, addresses.source).is_some_and(is_fresh)
 }

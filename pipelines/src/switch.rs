@@ -14,6 +14,7 @@ use dataplane::time::Nanos;
 use dataplane::wire::gso::Segmentation;
 
 use crate::context::classify;
+use crate::context::flow_cache::Epoch;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::icmp::too_big;
@@ -73,7 +74,7 @@ impl Switch {
         &mut self,
         [nat, acl]: [SharedConntrackTable; 2],
     ) -> [SharedConntrackTable; 2] {
-        self.state.cache.iter_mut().for_each(|cache| cache.clear());
+        self.state.clear_cache();
         [
             std::mem::replace(&mut self.state.connections, nat),
             std::mem::replace(&mut self.state.flows, acl),
@@ -333,9 +334,14 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
-        let generation = stateful::uncacheable_generation(&self.state);
+        let epoch = Epoch {
+            tick: self.state.tick,
+            tables: self.tables.generation(),
+            uncacheable_state: stateful::uncacheable_generation(&self.state),
+            macs: cache::mac_generation(&self.state),
+        };
         if let Some(cache) = &mut self.state.cache {
-            cache.set_epoch((self.tables.generation(), self.state.tick, generation));
+            cache.set_epoch(epoch);
         }
         if let Some(observers) = &mut self.state.watch {
             observers.begin();

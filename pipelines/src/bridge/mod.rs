@@ -110,6 +110,12 @@ fn learn_slow<T: Trace>(
     }
     let learn_result = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
     count_learning(&state.learning, learn_result);
+    if matches!(
+        learn_result,
+        Learned::Moved { .. } | Learned::Damped { .. } | Learned::Evicted { .. }
+    ) {
+        state.clear_cache();
+    }
     state.trace::<T>(|| TraceEvent::Learned(learn_result));
     let duplicate_event =
         |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };

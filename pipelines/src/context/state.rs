@@ -148,6 +148,22 @@ impl WorkerState {
         found
     }
 
+    /// Empties the flow cache.
+    #[cold]
+    pub(crate) fn clear_cache(&mut self) {
+        if let Some(cache) = &mut self.cache {
+            cache.clear();
+        }
+    }
+
+    /// Records the lookup of a client's SNAT entry for the flow cache.
+    #[inline(always)]
+    pub(crate) fn note_snat_read(&self, found: Option<&Found<'_>>) {
+        if let Some(cache) = &self.cache {
+            Reads::note(&cache.snat_reads, found);
+        }
+    }
+
     /// Like [`Self::find`], but reads no bucket unless the sender's `port` may be a backend's.
     #[inline(always)]
     pub(crate) fn find_bridged_reply(

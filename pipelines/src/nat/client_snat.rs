@@ -61,7 +61,9 @@ pub(super) fn masquerade(
     let Connection { segment, protocol, backend, idle, .. } = *connection;
     let client_socket = Socket { port: connection.source, ..connection.client };
     let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
-    if let Some(entry) = state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick) {
+    let entry = state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick);
+    state.note_snat_read(entry.as_ref());
+    if let Some(entry) = entry {
         entry.update(event, state.tick);
         return Continue(entry.connection.service);
     }
@@ -125,12 +127,10 @@ pub(crate) fn original_client(
     if !tables.is_client_snat_address(segment, backend.address, translated.address) {
         return None;
     }
-    let entry = state.connections.find_inbound(
-        protocol,
-        backend,
-        (translated, SnatAddress::Own),
-        state.tick,
-    )?;
+    let target = (translated, SnatAddress::Own);
+    let entry = state.connections.find_inbound(protocol, backend, target, state.tick);
+    state.note_snat_read(entry.as_ref());
+    let entry = entry?;
     event.inspect(|event| entry.update(*event, state.tick));
     Some(entry.connection.backend)
 }

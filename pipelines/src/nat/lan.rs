@@ -59,9 +59,10 @@ pub(super) fn forward_request<T: Trace>(
     let has_external_client = !tables.is_endpoint(from.segment, connection.client.address);
     if has_external_client
         && connection.station != sender
-        && let Some(entry) = state.find(&connection.request())
+        && let Some(entry) = find_again(state, connection)
     {
-        entry.set_mac(sender);
+        state.connections.set_next_hop(&entry, sender);
+        state.clear_cache();
     }
     let mut source = Socket { port: connection.source, ..connection.client };
     let Some(backend) = lan.backend(connection.backend.address) else {
@@ -81,7 +82,9 @@ pub(super) fn forward_request<T: Trace>(
         too_big::answer::<T>(state, from, (egress, tables.port(port)), packet)?;
     }
     if service.routes_directly() {
-        if let Some(entry) = state.find(&connection.request()) {
+        if flow.protocol() == protocol::TCP
+            && let Some(entry) = find_again(state, connection)
+        {
             infer_backend_events(state, &entry, &flow);
         }
         let Connection { service, backend, .. } = *connection;
@@ -97,6 +100,12 @@ pub(super) fn forward_request<T: Trace>(
         apply_translation::<T>(state, connection, flow, tuple, packet);
     }
     send_by(from, port, backend.next_hop, addresses, packet).map_continue(Some)
+}
+
+/// The entry of a request. The flow cache has recorded its first lookup.
+#[inline(always)]
+fn find_again<'s>(state: &'s WorkerState, connection: &Connection) -> Option<Found<'s>> {
+    state.connections.find_near(state.hint, &connection.request(), state.tick)
 }
 
 /// Whether an external client is masqueraded. A backend in the client's subnet, or behind the
@@ -122,7 +131,7 @@ fn needs_snat(
 /// which the hash selects the backend again.
 #[inline(always)]
 fn infer_backend_events(state: &WorkerState, entry: &Found<'_>, flow: &Flow) {
-    let is_ack = flow.protocol() == protocol::TCP && flow.tcp_flags & tcp::SYN == 0;
+    let is_ack = flow.tcp_flags & tcp::SYN == 0;
     match entry.phase() {
         Phase::Opening if is_ack => entry.update(Event::Accepted, state.tick),
         Phase::ClientDone => entry.update(Event::BackendDone, state.tick),

@@ -146,13 +146,13 @@ impl Installer {
         // the decision was cached.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
         if is_cached
-            && let Some(egress) = cache::forward_cached(state, &from, packet, cannot_offload)
+            && let Some(verdict) = cache::forward_cached(state, &from, packet, cannot_offload)
         {
             if let Some(missed) = missed {
                 self.record_unsent_packet(&missed.segment.fields);
             }
             *missed = None;
-            return Continue(Verdict::Forward(egress));
+            return Continue(verdict);
         }
         if let Some(missed) = missed {
             self.sync_conntrack(state, tables, missed);

@@ -32,7 +32,7 @@ pub(crate) fn decide(
     packet: &mut Packet,
 ) -> Step<Verdict> {
     match cache::forward_cached(state, from, packet, |_| true) {
-        Some(egress) => Continue(Verdict::Forward(egress)),
+        Some(verdict) => Continue(verdict),
         None => cache::decide_and_cache(state, tables, from, addresses, packet, |state, packet| {
             super::decide::<Untraced>(state, tables, from, addresses, packet)
         }),

@@ -10,13 +10,15 @@ const STEPS: usize = 30_000;
 const ROUNDS: usize = 6;
 
 #[derive(Debug, Clone)]
-enum Step {
+pub(crate) enum Step {
     Send(u16, Vec<u8>, Offload, usize),
     /// Sends each frame twice, in one batch per port.
     Batches(Vec<(u16, Vec<u8>, Offload)>),
     Change(Change),
     /// Ends all connections, as the control plane does for a removed backend.
     FlushConntrack,
+    /// Removes all learned addresses, as the control plane does for a port that goes down.
+    FlushFdb,
     Wait(u64),
 }
 
@@ -36,14 +38,18 @@ fn forwarding_is_identical_with_and_without_the_flow_cache() {
     // Start each round with new switches, because the misses of one round make a switch pause its
     // flow cache.
     let mut steps = samples(any_step());
-    let hits: u64 = (0..ROUNDS).map(|_| compare_cached(steps.by_ref().take(STEPS / ROUNDS))).sum();
+    let round = |_| compare_cached(add_routing, steps.by_ref().take(STEPS / ROUNDS));
+    let hits: u64 = (0..ROUNDS).map(round).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
 
 /// Runs the steps with and without the flow cache, asserts equal results, and returns the number of
 /// cache hits.
-fn compare_cached(steps: impl Iterator<Item = Step>) -> u64 {
-    let mut benches = [(); 2].map(|()| Bench::with(add_routing));
+pub(crate) fn compare_cached(
+    set_up: impl Fn(&mut Tables),
+    steps: impl Iterator<Item = Step>,
+) -> u64 {
+    let mut benches = [(); 2].map(|()| Bench::with(&set_up));
     benches[1].switch().disable_cache();
     let initial_tables = benches[0].tables();
     for (number, step) in steps.enumerate() {
@@ -70,10 +76,14 @@ impl Step {
                         .collect();
                     (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
                 };
-                return (0..3).filter_map(send).collect();
+                return (0..6).filter_map(send).collect();
             }
             Self::Change(change) => bench.change(|tables| change.apply(tables, baseline)),
             Self::FlushConntrack => bench.flush_conntrack(),
+            Self::FlushFdb => {
+                let fdb = &bench.switch().state().fdb;
+                fdb.iter().for_each(|row| fdb.remove(&row));
+            }
             Self::Wait(milliseconds) => bench.advance_clock(Duration::from_millis(*milliseconds)),
         }
         Vec::new()

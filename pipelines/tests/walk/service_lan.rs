@@ -2,26 +2,38 @@
 
 use pipelines::tables::Features;
 use pipelines::tables::services::{ExternalBackend, Lan, Listener};
+use proptest::prelude::*;
 
+use crate::cache::{Step, cache_hits, compare_cached};
 use crate::prelude::*;
 use crate::services::VIP;
 
 const MACHINE: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(10, 0, 9, 111)), 80);
 const MACHINE_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 111]);
+/// The client as the machine sees it after SNAT.
+const MASQUERADED: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::from_octets(V4_GATEWAY)), CLIENT.1);
 
 fn card() -> u16 {
     PORT_SEGMENTS.iter().position(|segment| *segment == LEARNING).unwrap().try_into().unwrap()
 }
 
-fn put_service(tables: &mut Tables, routes_directly: bool, is_standby: bool) {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mode {
+    Dnat,
+    Masquerade,
+    Direct,
+}
+
+fn put_service(tables: &mut Tables, mode: Mode, is_standby: bool) {
     let backend = Backend { socket: socket(MACHINE), station: MACHINE_MAC, weight: 1 };
-    let service = Service::new(vec![backend], Settings::of(TCP));
+    let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(TCP) };
+    let service = Service::new(vec![backend], settings);
     let listener = Listener { protocol: TCP, socket: socket(VIP) };
     let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()));
     let machine = ExternalBackend::new(MACHINE.0.into(), MACHINE_MAC, subnet);
     let standby_vips = Vec::from_iter(is_standby.then_some(VIP.0.into()));
     let lan = Lan::new(vec![machine], vec![MACHINE.0.into()], standby_vips, None);
-    let service = Arc::new(service.with_direct_routing(routes_directly));
+    let service = Arc::new(service.with_direct_routing(mode == Mode::Direct));
     let services = Services::new([(listener, service)], []);
     tables.segment_mut(LEARNING).services =
         Some(Arc::new(services.with_lan(Some(lan), &Services::default())));
@@ -29,8 +41,8 @@ fn put_service(tables: &mut Tables, routes_directly: bool, is_standby: bool) {
 }
 
 /// A switch that has heard the machine's ARP message.
-fn balancer(routes_directly: bool) -> Bench {
-    let mut bench = Bench::with(|tables| put_service(tables, routes_directly, false));
+fn balancer(mode: Mode) -> Bench {
+    let mut bench = Bench::with(|tables| put_service(tables, mode, false));
     let sender = (MACHINE_MAC, [10, 0, 9, 111]);
     bench.send(card(), &arp(ArpOperation::REQUEST, MACHINE_MAC, sender, sender.1));
     bench
@@ -42,7 +54,7 @@ fn from_client(flags: u8) -> Vec<u8> {
 
 #[test]
 fn arp_of_a_next_hop_is_recorded_once() {
-    let tables = balancer(false).tables();
+    let tables = balancer(Mode::Dnat).tables();
     let take_heard = || Vec::from_iter(tables.lan(LEARNING).unwrap().take_heard());
     assert_eq!(take_heard(), [(MACHINE.0.into(), MACHINE_MAC)]);
     assert_eq!(take_heard(), []);
@@ -50,7 +62,7 @@ fn arp_of_a_next_hop_is_recorded_once() {
 
 #[test]
 fn reply_returns_to_the_router_of_the_last_request() {
-    let mut bench = balancer(false);
+    let mut bench = balancer(Mode::Dnat);
     for router in [ROUTER, MacAddr([2, 0, 0, 0, 0, 67])] {
         let request = |macs, server| segment(macs, [CLIENT, server], Some(ACK), 7);
         let forwarded = bench.send(card(), &request([router, GATEWAY], VIP)).only(card());
@@ -64,7 +76,7 @@ fn reply_returns_to_the_router_of_the_last_request() {
 
 #[test]
 fn direct_routing_changes_only_mac_addresses_and_follows_the_clients_flags() {
-    let mut bench = balancer(true);
+    let mut bench = balancer(Mode::Direct);
     for (flags, phase) in [
         (SYN, Phase::Opening),
         (ACK, Phase::Answered),
@@ -79,18 +91,87 @@ fn direct_routing_changes_only_mac_addresses_and_follows_the_clients_flags() {
 
 #[test]
 fn packet_for_a_machine_that_has_aged_out_is_flooded_to_the_ingress_port_too() {
-    let mut bench = balancer(true);
+    let mut bench = balancer(Mode::Direct);
     bench.advance_clock(Duration::from_secs(2 * AGEING_SECONDS));
     assert!(bench.send(card(), &from_client(SYN)).ports().contains(&card()));
 }
 
 #[test]
 fn standby_drops_requests_and_keeps_its_connections() {
-    let mut bench = balancer(false);
+    let mut bench = balancer(Mode::Dnat);
     bench.send(card(), &from_client(SYN));
-    bench.change(|tables| put_service(tables, false, true));
+    bench.change(|tables| put_service(tables, Mode::Dnat, true));
     bench.send(card(), &from_client(ACK)).assert_dropped("vip_standby");
     let tables = bench.tables();
     bench.abort_nat(|connection| tables.serves(connection));
     assert_eq!(bench.phases(), [Phase::Opening]);
+}
+
+#[test]
+fn flow_cache_serves_both_directions_in_every_mode() {
+    for (mode, reply_destination) in
+        [(Mode::Dnat, Some(CLIENT)), (Mode::Masquerade, Some(MASQUERADED)), (Mode::Direct, None)]
+    {
+        let mut bench = balancer(mode);
+        let reply = |client| segment([MACHINE_MAC, GATEWAY], [MACHINE, client], Some(ACK), 0);
+        let frames = Vec::from_iter(reply_destination.map(reply));
+        let frames = [vec![from_client(ACK)], frames].concat();
+        let mut exchange_five_times = || {
+            for frame in frames.iter().cycle().take(5 * frames.len()) {
+                bench.send(card(), frame).only(card());
+            }
+            cache_hits(&mut bench)
+        };
+        let earlier_hits = exchange_five_times();
+        assert_eq!(exchange_five_times() - earlier_hits, 5 * frames.len() as u64, "{mode:?}");
+    }
+}
+
+#[test]
+fn balancing_is_identical_with_and_without_the_flow_cache() {
+    const STEPS: usize = 4_000;
+    let mut steps = samples(any_step());
+    for mode in [Mode::Dnat, Mode::Masquerade, Mode::Direct] {
+        let set_up = |tables: &mut Tables| put_service(tables, mode, false);
+        let hits = compare_cached(set_up, steps.by_ref().take(STEPS));
+        assert!(hits > STEPS as u64 / 10, "{mode:?}: only {hits} hits");
+    }
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let send = |((port, frame, offload), times)| Step::Send(port, frame, offload, times);
+    prop_oneof![
+        200 => (any_frame(), 1..5_usize).prop_map(send),
+        20 => prop::collection::vec(any_frame(), 1..30).prop_map(Step::Batches),
+        1 => Just(Step::FlushConntrack),
+        2 => Just(Step::FlushFdb),
+        5 => prop_oneof![9 => 0..1500_u64, 1 => 0..90_000_u64].prop_map(Step::Wait),
+    ]
+}
+
+/// Generates the requests and replies of two clients, of which one is in the machine's subnet. At
+/// times a sender moves to another port, a client changes its router, or a header is corrupted.
+fn any_frame() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
+    const NEIGHBOR: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(10, 0, 9, 67)), 50_001);
+    const OTHER_ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 0, 67]);
+    let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
+    let flags = prop_oneof![30 => Just(ACK), 1 => control_flags];
+    let port_offset = prop_oneof![100 => Just(0), 1 => 1..3_u16];
+    let router = prop_oneof![20 => Just(ROUTER), 1 => Just(OTHER_ROUTER)];
+    let payload = prop_oneof![4 => 0..67_usize, 1 => 1400..1500_usize];
+    let corruption = prop::option::weighted(0.1, (14..54_usize, any::<u8>()));
+    let flow = (prop::sample::select(&[CLIENT, NEIGHBOR][..]), 0..5_u8, router);
+    (flow, flags, port_offset, payload, corruption).prop_map(
+        |((client, kind, router), flags, port_offset, payload, damage)| {
+            let (port, macs, ends) = match kind {
+                0 => (1, [MACHINE_MAC, GATEWAY], [MACHINE, client]),
+                1 => (1, [MACHINE_MAC, GATEWAY], [MACHINE, (MASQUERADED.0, client.1)]),
+                2 => (1, [MACHINE_MAC, router], [MACHINE, client]),
+                _ => (0, [router, GATEWAY], [client, VIP]),
+            };
+            let mut frame = segment(macs, ends, Some(flags), payload);
+            corrupt(&mut frame, damage);
+            (card() + (port + port_offset) % 3, frame, Offload::PLAIN)
+        },
+    )
 }

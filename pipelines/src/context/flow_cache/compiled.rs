@@ -134,12 +134,12 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
 }
 
 impl<const N: usize> Rewrite<N> {
-    /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated
-    /// packets.
+    /// Whether a packet passes the IPv4 header checksum test that the gateway applies to the
+    /// packets that it rewrites.
     #[inline(always)]
     pub(super) fn passes_ip_checksum(&self, packet: &Packet) -> bool {
         let has_valid_checksum = |header: &[u8]| Sum::of(header).is_right();
-        !(Header::<N>::IS_V4 && self.is_nat)
+        !(Header::<N>::IS_V4 && self.has_changes)
             || packet.data().get(L3_OFFSET..Header::<N>::L4_OFFSET).is_some_and(has_valid_checksum)
     }
 

@@ -4,15 +4,18 @@
 mod compiled;
 mod table;
 
+use std::cell::Cell;
+
 use dataplane::flows::Decision;
 use dataplane::memory::{Kind, Packet};
-use dataplane::pipeline::Egress;
+use dataplane::pipeline::Verdict;
 use dataplane::publish::Generation;
 use dataplane::time::Tick;
 
+use crate::tables::conntrack::Reads;
 use compiled::{V4_WORDS, V6_WORDS};
 use table::{CAPACITY, Table};
-pub(crate) use table::{Context, Outcome};
+pub(crate) use table::{Context, Outcome, SecondEntry};
 
 /// The number of lookups over which the miss rate is measured. The cache is bypassed for a while if
 /// a third of them miss: a miss costs up to as much as a hit saves, and loses the conntrack
@@ -22,14 +25,23 @@ const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
 /// then pay for a miss.
 const BYPASS_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 
+/// The clock second and the generations of shared state for which the entries are valid.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Epoch {
+    pub(crate) tick: Tick,
+    pub(crate) tables: Generation,
+    pub(crate) uncacheable_state: u64,
+    pub(crate) macs: u64,
+}
+
 /// One worker's cache of per-flow forwarding decisions.
 #[derive(Default)]
 pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
-    /// The table generation, clock second and generation of uncacheable state for which the entries
-    /// are valid.
-    epoch: Option<(Generation, Tick, u64)>,
+    epoch: Option<Epoch>,
+    /// The lookups of SNAT entries for the current packet.
+    pub(crate) snat_reads: Cell<Reads>,
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.
@@ -45,7 +57,7 @@ impl FlowCache {
     }
 
     #[inline(always)]
-    pub(crate) fn set_epoch(&mut self, epoch: (Generation, Tick, u64)) {
+    pub(crate) fn set_epoch(&mut self, epoch: Epoch) {
         if self.epoch != Some(epoch) {
             self.epoch = Some(epoch);
             self.clear();
@@ -93,7 +105,7 @@ impl FlowCache {
         context: Context,
         packet: &mut Packet,
         is_valid: impl FnOnce(&Outcome) -> bool,
-    ) -> Option<Egress> {
+    ) -> Option<Verdict> {
         match packet.layers.kind {
             Kind::Ipv4 => self.v4.apply_cached(context, packet, is_valid),
             Kind::Ipv6 => self.v6.apply_cached(context, packet, is_valid),

@@ -4,7 +4,7 @@
 use dataplane::flows::Decision;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
-use dataplane::pipeline::Egress;
+use dataplane::pipeline::{Egress, Verdict};
 use zerocopy::FromZeros;
 
 use super::compiled::{Header, Rewrite, compile};
@@ -33,12 +33,40 @@ impl Context {
     }
 }
 
-/// A cached egress, and the NAT and ACL conntrack entries that it depends on.
+/// A cached verdict, and the conntrack entries that it depends on.
 #[derive(Clone, Copy)]
 pub(crate) struct Outcome {
     pub(crate) egress: Egress,
+    /// Whether the packet leaves by its ingress port.
+    pub(crate) is_hairpin: bool,
+    /// The egress port's effective MTU.
+    pub(crate) mtu: u16,
     pub(crate) nat_witness: Witness,
-    pub(crate) acl_witness: Witness,
+    pub(crate) second_witness: Witness,
+    pub(crate) second_entry: SecondEntry,
+}
+
+/// What [`Outcome::second_witness`] refers to. A flow with both kinds of entry is not cached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SecondEntry {
+    Acl,
+    Snat,
+}
+
+impl Outcome {
+    const NONE: Self = Self {
+        egress: Egress { port: PortId(0), segment: SegmentId::NONE },
+        is_hairpin: false,
+        mtu: 0,
+        nat_witness: Witness::NONE,
+        second_witness: Witness::NONE,
+        second_entry: SecondEntry::Acl,
+    };
+
+    #[inline(always)]
+    const fn verdict(&self) -> Verdict {
+        if self.is_hairpin { Verdict::Reply(self.egress) } else { Verdict::Forward(self.egress) }
+    }
 }
 
 /// A cached flow. It takes two CPU cache lines for IPv4, and three for IPv6.
@@ -49,7 +77,6 @@ struct Entry<const N: usize> {
     header: Header<N>,
     rewrite: Rewrite<N>,
     outcome: Outcome,
-    mtu: u16,
 }
 
 pub(super) struct Table<const N: usize> {
@@ -62,11 +89,10 @@ pub(super) struct Table<const N: usize> {
 
 impl<const N: usize> Default for Table<N> {
     fn default() -> Self {
-        let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
-        let outcome = Outcome { egress, nat_witness: Witness::NONE, acl_witness: Witness::NONE };
         let context = Context::default();
         let header = Header([0; N]);
-        let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
+        let free_entry =
+            Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome: Outcome::NONE };
         Self {
             hash_tags: [[0; SET_WAYS]; SET_COUNT],
             buckets: vec![[free_entry; SET_WAYS]; SET_COUNT].into(),
@@ -83,22 +109,22 @@ impl<const N: usize> Table<N> {
         }
     }
 
-    /// Rewrites a packet and returns its egress, if it has an entry that `is_valid` confirms.
+    /// Rewrites a packet and returns its verdict, if it has an entry that `is_valid` confirms.
     #[inline(always)]
     pub(super) fn apply_cached(
         &self,
         context: Context,
         packet: &mut Packet,
         is_valid: impl FnOnce(&Outcome) -> bool,
-    ) -> Option<Egress> {
+    ) -> Option<Verdict> {
         let header = Header::key_of(packet.data())?;
         let (_, entry) = self.find(set_and_tag(context, &header), context, &header)?;
         (is_valid(&entry.outcome)
-            && egress::fits_mtu(entry.mtu, packet)
+            && egress::fits_mtu(entry.outcome.mtu, packet)
             && entry.rewrite.passes_ip_checksum(packet))
         .then(|| {
             entry.rewrite.apply(packet);
-            entry.outcome.egress
+            entry.outcome.verdict()
         })
     }
 
@@ -110,7 +136,7 @@ impl<const N: usize> Table<N> {
         let slot = existing_slot.or_else(free_slot).unwrap_or(self.insertions % SET_WAYS);
         self.insertions += 1;
         self.hash_tags[set][slot] = tag;
-        self.buckets[set][slot] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
+        self.buckets[set][slot] = Entry { context, header, rewrite, outcome };
     }
 
     #[inline(always)]

@@ -201,6 +201,8 @@ pub struct Table {
     aborted_backends: ended::AbortedBackends,
     tracked_addresses: tracked::TrackedAddresses,
     meters: std::sync::OnceLock<SharedLines>,
+    /// See [`Table::next_hop_generation`].
+    next_hop_generation: AtomicU64,
 }
 
 impl Table {
@@ -233,6 +235,7 @@ impl Table {
             aborted_backends,
             tracked_addresses,
             meters: Default::default(),
+            next_hop_generation: AtomicU64::new(0),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 
+use dataplane::ids::MacAddr;
 use dataplane::sync::Ordering;
 
 use super::{BUCKET_LINES, Found, Hint, Table};
@@ -61,5 +62,18 @@ impl Table {
                 .lines
                 .get(bucket * BUCKET_LINES)
                 .is_some_and(|states| states.0[way].load(Ordering::Acquire) == state)
+    }
+
+    /// Changes the next hop towards an external client, which is not part of its entry's state.
+    #[cold]
+    pub(crate) fn set_next_hop(&self, entry: &Found<'_>, mac: MacAddr) {
+        entry.set_mac(mac);
+        self.next_hop_generation.fetch_add(1, Ordering::Release);
+    }
+
+    /// The number of calls of [`Table::set_next_hop`]. Later lookups see their changes.
+    #[inline(always)]
+    pub(crate) fn next_hop_generation(&self) -> u64 {
+        self.next_hop_generation.load(Ordering::Acquire)
     }
 }

@@ -100,6 +100,7 @@ impl Table {
             return Learned::Busy;
         }
         self.decrement_count(from);
+        self.generation.fetch_add(1, Ordering::Release);
         Learned::Moved { from }
     }
 
@@ -167,6 +168,7 @@ impl Table {
         let is_deleted = slot.compare_swap(value, Value::DELETED);
         if is_deleted {
             self.decrement_count(value.port());
+            self.generation.fetch_add(1, Ordering::Release);
         }
         is_deleted
     }

@@ -18,6 +18,7 @@
 //! | key, to *retired* | control, under the slot's lock, if dead | all workers |
 //! | key, *retired* to *free* | control, after a grace period | workers that insert |
 //! | counts per port | the thread that changed the value word, by an atomic add | workers that insert |
+//! | generation | the thread that moved or removed an entry, afterwards | the workers' flow caches |
 //!
 //! There is a lock per bucket; inserting takes those of both of the key's buckets. They are
 //! only tried: on failure a later frame retries. They lie outside the shared lines, so that no lock
@@ -53,7 +54,7 @@ use std::os::fd::BorrowedFd;
 
 use dataplane::ids::{GROUP_BIT, MacAddr, PortId, SegmentId};
 use dataplane::shm::{Layout, SharedLines};
-use dataplane::sync::Ordering;
+use dataplane::sync::{AtomicU64, Ordering};
 use dataplane::time::Tick;
 use thiserror::Error;
 
@@ -259,6 +260,7 @@ pub struct Table {
     locks: SharedLines,
     counts: Counts,
     moves: Moves,
+    generation: AtomicU64,
 }
 
 impl Table {
@@ -306,7 +308,14 @@ impl Table {
         let locks = SharedLines::heap(locks::lines_for(lines.len()));
         let counts = Counts::from_lines(counts);
         let moves = Moves::new();
-        Ok(Self { lines, seed: [first, second], locks, counts, moves })
+        let generation = AtomicU64::new(0);
+        Ok(Self { lines, seed: [first, second], locks, counts, moves, generation })
+    }
+
+    /// The number of times that an entry has moved or was removed. Later lookups see those changes.
+    #[inline(always)]
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
     }
 
     /// Backs the table with huge pages: see [`SharedLines::collapse`].
