@@ -102,7 +102,7 @@ fn count_active(backends: &[Backend]) -> usize {
 }
 
 fn run<'g>(
-    guest: &'g Guest,
+    guest: &Guest,
     testbed: &Testbed<()>,
     mode: Mode,
     steps: &[Step],
