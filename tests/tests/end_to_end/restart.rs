@@ -26,6 +26,33 @@ fn restarts_leak_no_devices_or_files() {
 }
 
 #[test]
+fn a_restart_keeps_the_addresses_that_another_program_has_added() {
+    for kind in [Kind::default(), Kind::Tap] {
+        let plan = |ports| Plan::new().network("web", "").with_ports(ports).with_all_ports_as(kind);
+        let mut testbed = Testbed::start(plan(&["a", "b"]));
+        let old_address = format!("{}/", testbed.address("a", V4));
+        let added = ["198.51.100.7/32", "203.0.113.7/24", "2001:db8::7/64"];
+        for address in added {
+            testbed.container("a").exec(&format!("ip address add {address} dev {DEVICE}"));
+        }
+        let addresses = |testbed: &Testbed| testbed.container("a").exec("ip -brief address");
+        for exit in [Exit::Killed, Exit::Stopped] {
+            testbed.restart(exit);
+            testbed.wait_until_running();
+            assert_contains_all(&addresses(&testbed), &added);
+        }
+        // The ports exchange their addresses while heddle is down.
+        testbed.stop(Exit::Stopped);
+        testbed.launch_with(plan(&["b", "a"]));
+        testbed.wait_until_running();
+        testbed.assert_pings("a", "b");
+        let addresses = addresses(&testbed);
+        assert_contains_all(&addresses, &added);
+        assert!(!addresses.contains(&old_address), "{addresses}");
+    }
+}
+
+#[test]
 fn the_device_of_an_endpoint_removed_during_downtime_is_deleted() {
     let mut testbed = Testbed::start(Plan::pair(""));
     testbed.stop(Exit::Killed);

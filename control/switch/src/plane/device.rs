@@ -12,6 +12,7 @@ use dataplane::port::tap::device::TapError;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use netdev::ethtool;
+use netdev::netlink::address::Prefix;
 use netdev::netlink::{self, Link, NO_QUEUE, Netlink};
 use netdev::netns::{self, Netns};
 use thiserror::Error;
@@ -220,16 +221,31 @@ pub(super) fn configure_link(
     if Outside::is_host_port(port_name) || port_name == OUTSIDE {
         return Ok(());
     }
-    for stale in netlink.addresses(link.index)? {
-        let is_configured =
-            config.addresses.iter().any(|net| (net.addr(), net.prefix_len()) == stale);
-        if !is_configured && !is_link_local(stale.0) {
-            netlink.remove_address(link.index, stale)?;
-        }
+    for stale in stale_addresses(&netlink.marked_addresses(link.index)?, &config.addresses) {
+        netlink.remove_address(link.index, stale)?;
     }
     // Add addresses last: removing a subnet's primary address may remove its secondaries
     // (`net.ipv4.conf.all.promote_secondaries`).
     add_addresses(netlink, link, config)
+}
+
+/// The `present` addresses that heddle has added, and that are no longer `configured`. Those of
+/// other programs, such as keepalived, stay.
+///
+/// Before version 0.5 and Linux 5.18, addresses got no mark. If none of an IP version has one, those
+/// with the prefix length of a subnet count as heddle's.
+fn stale_addresses(present: &[(Prefix, bool)], configured: &[IpNet]) -> Vec<Prefix> {
+    let is_ours = |&((address, prefix_len), is_marked): &(Prefix, bool)| {
+        let is_same_version = |other: IpAddr| other.is_ipv4() == address.is_ipv4();
+        let is_unmarked_device = configured.iter().any(|net| is_same_version(net.addr()))
+            && !present.iter().any(|((other, _), is_marked)| *is_marked && is_same_version(*other));
+        let is_host_prefix = prefix_len == IpNet::from(address).max_prefix_len();
+        is_marked || is_unmarked_device && !is_host_prefix && !is_link_local(address)
+    };
+    let is_configured =
+        |prefix: &Prefix| configured.iter().any(|net| (net.addr(), net.prefix_len()) == *prefix);
+    let ours = present.iter().filter(|address| is_ours(address)).map(|(prefix, _)| *prefix);
+    ours.filter(|prefix| !is_configured(prefix)).collect()
 }
 
 fn add_addresses(
@@ -271,4 +287,35 @@ fn change_mac(netlink: &mut Netlink, link: &Link, mac: MacAddr) -> Result<(), De
 
 fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A `*` marks an address as heddle's.
+    fn stale(present: &str, configured: &str) -> String {
+        let parse = |text: &str| {
+            let net: IpNet = text.trim_end_matches('*').parse().unwrap();
+            ((net.addr(), net.prefix_len()), text.ends_with('*'))
+        };
+        let present = Vec::from_iter(present.split_whitespace().map(parse));
+        let configured = configured.split_whitespace().map(|net| net.parse().unwrap());
+        let stale = stale_addresses(&present, &Vec::from_iter(configured));
+        Vec::from_iter(stale.iter().map(|(address, _)| address.to_string())).join(" ")
+    }
+
+    #[test]
+    fn only_addresses_that_heddle_has_added_become_stale() {
+        assert_eq!(stale("10.0.0.2/24* 10.0.0.9/24 fd00::9/64", "10.0.0.2/24"), "");
+        assert_eq!(stale("10.0.0.2/24* 10.0.0.9/24", "10.0.0.3/24"), "10.0.0.2");
+        assert_eq!(stale("10.0.0.2/24* fd00::2/64*", "10.0.0.2/24"), "fd00::2");
+        assert_eq!(stale("10.0.0.9/24", ""), "");
+    }
+
+    #[test]
+    fn device_without_marks_keeps_its_host_addresses() {
+        assert_eq!(stale("10.0.0.2/24 10.0.0.9/32", "10.0.0.3/24"), "10.0.0.2");
+        assert_eq!(stale("fd00::2/64 fd00::9/128 fe80::2/64", "fd00::3/64"), "fd00::2");
+    }
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
 };
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -17,7 +17,22 @@ use super::{Context, Error, Netlink};
 /// An address with the length of its prefix in bits, as in `10.0.9.65/24`.
 pub type Prefix = (IpAddr, u8);
 
+/// The mark of the addresses that heddle gives to endpoints (`IFA_PROTO`, Linux 5.18).
+const HEDDLE_PROTOCOL: AddressProtocol = AddressProtocol::Other(104);
+
 impl Netlink {
+    /// The addresses of a device, each with whether it has the mark of
+    /// [`Netlink::add_address_with_broadcast`].
+    pub fn marked_addresses(&mut self, index: u32) -> Result<Vec<(Prefix, bool)>, Error> {
+        let with_mark = |message: RouteNetlinkMessage| {
+            let RouteNetlinkMessage::NewAddress(new) = &message else { return None };
+            let is_marked = new.attributes.contains(&AddressAttribute::Protocol(HEDDLE_PROTOCOL));
+            let (device, address) = parse_address(message)?;
+            (device == index).then_some((address, is_marked))
+        };
+        Ok(self.dump_addresses()?.into_iter().filter_map(with_mark).collect())
+    }
+
     /// The addresses of a device, with their prefix lengths.
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
         let addresses = self.all_addresses()?.into_iter();
@@ -60,9 +75,11 @@ impl Netlink {
         self.add_if_missing("add an address to", index, request)
     }
 
-    /// Like [`Netlink::add_address`], with the broadcast address of an IPv4 subnet that has one.
+    /// Like [`Netlink::add_address`], with the broadcast address of an IPv4 subnet that has one. A
+    /// new address is marked as heddle's.
     pub fn add_address_with_broadcast(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let mut message = address_message(index, address);
+        message.attributes.push(AddressAttribute::Protocol(HEDDLE_PROTOCOL));
         if let (IpAddr::V4(ip), length @ ..=30) = address {
             let broadcast = Ipv4Addr::from_bits(ip.to_bits() | u32::MAX >> length);
             message.attributes.push(AddressAttribute::Broadcast(broadcast));
