@@ -351,7 +351,7 @@ SEC("classifier") int heddle_parent(struct __sk_buff *skb)
     return skb->pkt_type == PACKET_HOST ? TC_ACT_UNSPEC : receive_on_host(skb, 0);
 }
 
-/* The tc ingress program on a guest's TAP. The program of `isolate.c` follows it. */
+/* The tc ingress program on a guest's TAP. The filter of `isolate.rs` follows it. */
 SEC("classifier") int heddle_vm(struct __sk_buff *skb)
 {
     return receive_on_host(skb, 1);

@@ -6,14 +6,15 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use dataplane::port::tap;
+use dataplane::port::{af_packet, tap};
 use netdev::netlink::Netlink;
 use netdev::netlink::conntrack::Conntrack;
 use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table, state,
 };
-use netdev::{netns, xdp};
-use rustix::net::{AddressFamily, SocketType};
+use netdev::sockopt::{set_receive_buffer, set_send_buffer};
+use netdev::{bpf, netns, xdp};
+use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::thread::CapabilitySet;
 
 use crate::{Check, Daemon, Setup};
@@ -22,9 +23,11 @@ type Probe = fn() -> Result<(), Box<dyn Error>>;
 
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let needs_nat = setup.host_device.is_some() && setup.installs_nat;
-    let features: [(_, Probe, _, _); 5] = [
+    let features: [(_, Probe, _, _); 7] = [
         ("tun", probe_tun, true, "load the module `tun`, and make /dev/net/tun accessible"),
         ("veth", probe_veth, setup.uses_veth, "load the module `veth`"),
+        ("bpf", probe_bpf, false, BPF_FIX),
+        ("socket_buffers", probe_buffers, false, BUFFERS_FIX),
         ("af_xdp", probe_af_xdp, setup.requires_xdp, XDP_FIX),
         ("nftables", probe_nat, needs_nat, NFTABLES_FIX),
         ("conntrack", probe_conntrack, needs_nat, CONNTRACK_FIX),
@@ -98,6 +101,34 @@ fn probe_veth() -> Result<(), Box<dyn Error>> {
     Ok(Netlink::open()?.add_veth("doctor0", "doctor1", 1, None)?)
 }
 
+fn probe_bpf() -> Result<(), Box<dyn Error>> {
+    /// An array with one entry of four bytes.
+    const SHAPE: bpf::Shape = [2, 4, 4, 1, 0];
+    let describe = |error| {
+        format!(
+            "{error}. Workers forward all packets, more slowly, and a flow of a TAP can move \
+             between them. AF_XDP, ipvlan mode and Docker containers with DNS rules do not work"
+        )
+    };
+    Ok(bpf::create_map("heddle_doctor", SHAPE).map(drop).map_err(describe)?)
+}
+
+fn probe_buffers() -> Result<(), Box<dyn Error>> {
+    let wanted = af_packet::socket::Options::default().receive_bytes as usize;
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    set_receive_buffer(&socket, wanted / 2)?;
+    set_send_buffer(&socket, wanted / 2)?;
+    let receive_bytes = sockopt::socket_recv_buffer_size(&socket)?;
+    let bytes = receive_bytes.min(sockopt::socket_send_buffer_size(&socket)?);
+    if bytes < wanted {
+        let [bytes, wanted] = [bytes, wanted].map(|bytes| bytes >> 10);
+        return Err(
+            format!("sockets hold {bytes} KiB instead of {wanted}, so bursts are lost").into()
+        );
+    }
+    Ok(())
+}
+
 fn probe_af_xdp() -> Result<(), Box<dyn Error>> {
     rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None)?;
     Ok(xdp::Program::check_support().map_err(|cause| cause.to_string())?)
@@ -128,6 +159,9 @@ fn install_table(chains: Vec<Chain>) -> Result<(), Box<dyn Error>> {
     Ok(Nftables::open()?.replace(&table)?)
 }
 
+const BPF_FIX: &str = "run heddle outside a user namespace, on a kernel with CONFIG_BPF_SYSCALL";
+const BUFFERS_FIX: &str =
+    "outside the container: sysctl -w net.core.rmem_max=4194304 net.core.wmem_max=4194304";
 const NFTABLES_FIX: &str = "load nf_tables, nft_chain_nat, nft_masq and nft_fib_inet";
 const CONNTRACK_FIX: &str = "load nf_conntrack, nf_conntrack_netlink and nft_ct";
 const XDP_FIX: &str =

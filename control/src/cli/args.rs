@@ -90,7 +90,7 @@ pub(super) enum Command {
     ///
     /// Network namespaces on this machine stand in for containers and generate traffic with the
     /// kernel's stack. The Linux bridge runs alongside heddle for comparison. Everything is removed
-    /// afterwards. Requires root.
+    /// afterwards. Without root, it runs in a user namespace if possible, and otherwise with sudo.
     Lab(Lab),
     /// Run captured frames through the pipeline offline, and capture its output.
     ///

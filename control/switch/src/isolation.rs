@@ -106,9 +106,9 @@ impl Isolation {
         let is_outdated = std::mem::take(&mut self.is_outdated);
         for (path, namespace) in &mut self.namespaces {
             match path {
-                Some(path) => namespace.reconcile(&mut self.filter, Some(path), None),
+                Some(path) => namespace.reconcile(&self.filter, Some(path), None),
                 None if is_outdated || !events.is_empty() => {
-                    namespace.reconcile(&mut self.filter, None, Some(events));
+                    namespace.reconcile(&self.filter, None, Some(events));
                 }
                 None => {}
             }

@@ -15,6 +15,7 @@
 //! | `ethtool.rs` | SIOCETHTOOL | the buffer has the length that the request states |
 //! | `netns.rs` | unshare(2) | it runs on a thread of its own |
 //! | `sockopt.rs` | socket options | the arguments outlive the call, and have their stated lengths |
+//! | `userns.rs` | code between fork(2) and exec(2) | it only makes system calls |
 //!
 //! This crate is internal to heddle. Its released items keep working, but are not meant for new
 //! programs.
@@ -38,4 +39,5 @@ pub mod sysfs;
 mod tc;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod userns;
 pub mod xdp;

@@ -66,3 +66,31 @@ pub(crate) mod xdp {
         MAX_MACS as MOST_STATIONS, MAX_TUNNELS as MOST_TUNNELS,
     };
 }
+
+pub(crate) mod isolate {
+    use crate::isolate::{Error, attach, attach_last};
+    use crate::netlink::Netlink;
+
+    #[derive(Debug)]
+    #[non_exhaustive]
+    pub struct Program;
+
+    impl Program {
+        pub fn load() -> Result<Self, Error> {
+            Ok(Self)
+        }
+
+        pub fn attach(&self, netlink: &mut Netlink, index: u32, handle: u32) -> Result<(), Error> {
+            attach(netlink, index, handle)
+        }
+
+        pub fn attach_last(
+            &self,
+            netlink: &mut Netlink,
+            index: u32,
+            handle: u32,
+        ) -> Result<(), Error> {
+            attach_last(netlink, index, handle)
+        }
+    }
+}

@@ -60,6 +60,23 @@ pub fn hear(socket: impl AsFd) -> Result<(), Errno> {
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0) }
 }
 
+/// Sets a socket's receive buffer, which the kernel doubles for its overhead. In a user namespace
+/// the size is limited to `net.core.rmem_max`.
+pub fn set_receive_buffer(socket: impl AsFd, bytes: usize) -> Result<(), Errno> {
+    match sockopt::set_socket_recv_buffer_size_force(&socket, bytes) {
+        Err(Errno::PERM) => sockopt::set_socket_recv_buffer_size(&socket, bytes),
+        result => result,
+    }
+}
+
+/// Like [`set_receive_buffer`], for the send buffer and `net.core.wmem_max`.
+pub fn set_send_buffer(socket: impl AsFd, bytes: usize) -> Result<(), Errno> {
+    match sockopt::set_socket_send_buffer_size_force(&socket, bytes) {
+        Err(Errno::PERM) => sockopt::set_socket_send_buffer_size(&socket, bytes),
+        result => result,
+    }
+}
+
 /// Disables fragmentation and ignores the cached path MTU: the kernel rejects packets above the
 /// device's MTU, and routers report smaller limits.
 pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {

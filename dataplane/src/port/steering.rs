@@ -2,8 +2,8 @@
 //! symmetric flow hash. The kernel takes the hash modulo the number of TAP queues
 //! (`tun_select_queue`) or of sockets in a fanout group (`fanout_demux_bpf`).
 //!
-//! Without it, a TAP sends a flow to the queue that last transmitted it, so flows would jump
-//! between workers. Fragments are hashed on addresses only, so that one worker sees all fragments
+//! Without it, a TAP sends a flow to the queue that last transmitted it, so a flow can move to
+//! another worker. Fragments are hashed on addresses only, so that one worker sees all fragments
 //! of a packet. Non-IP frames, and frames with an inline VLAN tag, go to the first queue.
 
 use std::os::fd::OwnedFd;
@@ -24,7 +24,11 @@ pub(super) enum Layer {
     Network,
 }
 
-pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
+/// `None` if this process may not use eBPF, as in a user namespace.
+pub(super) fn load(layer: Layer) -> Result<Option<OwnedFd>, Errno> {
     let name = if layer == Layer::Ethernet { "heddle_steer" } else { "heddle_fanout" };
-    Object::open(BPF_OBJECT, None)?.load(name, &[]).map_err(|error| error.source)
+    match Object::open(BPF_OBJECT, None)?.load(name, &[]).map_err(|error| error.source) {
+        Err(Errno::PERM | Errno::ACCESS | Errno::NOSYS) => Ok(None),
+        result => result.map(Some),
+    }
 }

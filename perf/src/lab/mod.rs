@@ -281,6 +281,9 @@ pub fn run_with(
         Scenario::Services => scenario_services::run(&lab, options)?,
         Scenario::Cluster => scenario_cluster::run(&lab, options)?,
     };
+    if let Some(switch) = running.switches.first() {
+        report.rows.push(describe_data_path(&options.heddle, switch)?);
+    }
     if options.keep {
         report.kept.clone_from(&running.containers);
     }
@@ -290,6 +293,16 @@ pub fn run_with(
     }
     running.switches.into_iter().try_for_each(switch::Switch::stop)?;
     Ok(report)
+}
+
+/// The row that says whether the kernel could forward flows, which the figures depend on.
+fn describe_data_path(heddle: &Path, switch: &switch::Switch) -> Result<report::Row> {
+    let flows = query::show_json(heddle, &switch.api, "flows")?;
+    let note = match flows["unavailable"].as_str() {
+        None => "flow offload, and workers for other packets".to_owned(),
+        Some(reason) => format!("workers only, without flow offload: {reason}"),
+    };
+    Ok(report::Row::plain("data path", true, note))
 }
 
 /// The containers and heddle processes that a scenario leaves running. The namespaces are removed

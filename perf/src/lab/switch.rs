@@ -29,6 +29,8 @@ pub struct Switch {
     /// The new heddle process after a hot restart; `None` while the original child is running.
     upgraded_process: Option<Identity>,
     log: PathBuf,
+    /// The API socket that the lab's configurations name.
+    pub(super) api: PathBuf,
 }
 
 impl Switch {
@@ -65,7 +67,8 @@ impl Switch {
         // shut it down cleanly.
         command.process_group(0);
         let child = process::spawn_in(host.netns(), &mut command)?;
-        let mut switch = Self { child, upgraded_process: None, log };
+        let mut switch =
+            Self { child, upgraded_process: None, log, api: super::network::api(lab, host) };
         Identity::of(switch.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
         switch.wait_until_ready(lab, &notify_socket, timeout)?;
         Ok(switch)

@@ -7,6 +7,8 @@ use netdev::netns::RUN_DIR;
 use netdev::xdp::{MOUNT_POINT, OURS, TABLES};
 use tests::prelude::*;
 
+const NOBODY: u32 = 65_534;
+
 test_cases! {
     the_bridge_scenario_passes: assert_scenario_passes("bridge"),
     the_ports_scenario_passes: assert_scenario_passes("ports"),
@@ -25,6 +27,7 @@ fn assert_scenario_passes(scenario: &str) {
     let rows = report["rows"].as_array().unwrap();
     let failures: Vec<_> = rows.iter().filter(|row| row["passed"] != true).collect();
     assert!(rows.len() >= 10 && failures.is_empty(), "{failures:#?}");
+    assert_contains(rows.last().unwrap()["note"].as_str().unwrap(), "flow offload, and workers");
     assert!(status.success(), "{status}");
     println!("figure: lab {scenario} takes {:.1} s", report["seconds"].as_f64().unwrap());
     assert_nothing_is_left(&prefix);
@@ -119,14 +122,37 @@ fn entries_named(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     matches.map(|entry| entry.path()).collect()
 }
 
+/// A directory with an executable that any user can run. The build directory may be in root's home,
+/// and a user namespace does not see the test's `/run`.
+fn public_copy_of_heddle() -> TempDir {
+    let directory = tempfile::tempdir_in("/tmp").unwrap();
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
+    stdout_of(Command::new("install").arg(tests::heddle()).arg(directory.path().join("heddle")));
+    directory
+}
+
+#[test]
+fn unprivileged_lab_runs_in_a_user_namespace_and_says_so() {
+    let _lock = TestLock::acquire();
+    let directory = public_copy_of_heddle();
+    // Distributions let every user open /dev/net/tun, but some containers do not.
+    let script = format!(
+        "mknod -m 666 /run/tun c 10 200 && mount --bind /run/tun /dev/net/tun && rm /run/tun && \
+         exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups \"$0\" lab \"$1\" --quick"
+    );
+    let others = short_or_full(&[][..], &["overlay", "secure", "services", "cluster"]);
+    for scenario in ["bridge"].iter().chain(others) {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &script]).arg(directory.path().join("heddle"));
+        let report = stdout_of(command.arg(scenario).env_remove("TMPDIR"));
+        assert_contains_all(&report, &[" 0 failed", "workers only, without flow offload"]);
+    }
+}
+
 #[test]
 fn unprivileged_lab_reruns_itself_with_sudo_or_prints_the_command() {
-    const NOBODY: u32 = 65_534;
-    // The build directory may be in root's home, so the user gets a copy of the executable.
-    let directory = tempfile::tempdir().unwrap();
-    fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
+    let directory = public_copy_of_heddle();
     let [heddle, sudo] = ["heddle", "sudo"].map(|name| directory.path().join(name));
-    stdout_of(Command::new("install").arg(tests::heddle()).arg(&heddle));
     let run = || {
         let mut command = Command::new(&heddle);
         command.args(["lab", "ports", "--json"]).env("PATH", directory.path());

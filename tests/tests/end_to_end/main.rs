@@ -125,5 +125,6 @@ mod underlay_devices;
 mod underlay_follows;
 mod underlay_xdp;
 mod upgrade;
+mod user_namespace;
 mod worker_packets;
 mod workers;

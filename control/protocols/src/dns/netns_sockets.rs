@@ -14,6 +14,7 @@ use mio::net::{TcpListener, UdpSocket};
 use mio::{Interest, Registry};
 use netdev::netns::{self, Netns};
 use netdev::sk_lookup::Redirect;
+use netdev::sockopt::set_receive_buffer;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 
 use super::engine_resolver::{EngineResolver, RESOLVER_ADDRESS};
@@ -147,7 +148,7 @@ impl NetnsSockets {
         let udp = bind_socket(SocketType::DGRAM, port)?;
         let tcp = bind_socket(SocketType::STREAM, port)?;
         // If this fails, the socket keeps the default buffer size and may drop bursts of queries.
-        let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
+        let _ = set_receive_buffer(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
         let udp_socket = UdpSocket::from_std(udp.into());
         Ok(Self {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use base::hash::fnv1a;
-use netdev::isolate::{self, Program};
+use netdev::isolate;
 use netdev::netlink::{LinkEvents, Netlink};
 use netdev::netns::{Identity, Netns};
 
@@ -20,7 +20,6 @@ use crate::lower_devices::with_lower_devices;
 #[derive(Debug)]
 pub(super) struct Filter {
     handle: u32,
-    program: Option<Program>,
     /// Has a file `HASH-IFINDEX` for each device with the filter. It contains the namespace's path,
     /// or nothing for the host's.
     record_dir: PathBuf,
@@ -41,7 +40,7 @@ pub(super) struct Namespace {
 
 impl Filter {
     pub(super) const fn new(handle: u32, record_dir: PathBuf) -> Self {
-        Self { handle, program: None, record_dir }
+        Self { handle, record_dir }
     }
 
     pub(super) fn read_records(&self) -> BTreeMap<Option<PathBuf>, Namespace> {
@@ -56,11 +55,6 @@ impl Filter {
             namespaces.entry(path).or_default().recorded.insert(index);
         }
         namespaces
-    }
-
-    fn attach(&mut self, netlink: &mut Netlink, index: u32) -> Result<(), isolate::Error> {
-        let program = self.program.take().map_or_else(Program::load, Ok)?;
-        self.program.insert(program).attach(netlink, index, self.handle)
     }
 
     fn write_record(&self, netns: Option<&Path>, index: u32) -> io::Result<()> {
@@ -87,7 +81,7 @@ impl Namespace {
     /// of the `events` gets it again, since a move between namespaces removes it.
     pub(super) fn reconcile(
         &mut self,
-        filter: &mut Filter,
+        filter: &Filter,
         path: Option<&Path>,
         events: Option<&LinkEvents>,
     ) {
@@ -132,7 +126,7 @@ impl Namespace {
 
     fn update_filters(
         &mut self,
-        filter: &mut Filter,
+        filter: &Filter,
         path: Option<&Path>,
         netns: &Netns,
     ) -> Result<BTreeMap<String, Exposure>, Box<dyn Error>> {
@@ -170,7 +164,7 @@ impl Namespace {
 
     fn attach(
         &mut self,
-        filter: &mut Filter,
+        filter: &Filter,
         netlink: &mut Netlink,
         path: Option<&Path>,
         index: u32,
@@ -182,7 +176,7 @@ impl Namespace {
             tracing::warn!(index, %error, "cannot record the tc filter of a port's device");
         }
         if !self.attached.contains(&index) {
-            filter.attach(netlink, index)?;
+            isolate::attach(netlink, index, filter.handle)?;
             self.attached.insert(index);
         }
         Ok(())

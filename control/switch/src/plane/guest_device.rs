@@ -57,7 +57,7 @@ impl DeviceKind for GuestDevice {
         }
         let index = find_link(&mut netlink, &self.config.name)?.index;
         // Whatever is not offloaded ends here, so the host's stack gets no frame of the guest.
-        isolate::Program::load()?.attach_last(&mut netlink, index, 1)?;
+        isolate::attach_last(&mut netlink, index, 1)?;
         let link = self.configure(&mut netlink)?;
         let backend = queues.open_backend(&netns, &link, FrameMatch::All(Io::AfPacket))?;
         Ok(Device::Driven {

@@ -11,13 +11,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use thiserror::Error;
 use wire::checksum::Sum;
 use wire::{icmp, icmpv6, ipv4, ipv6};
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::sockopt::{filter_icmp, never_fragment};
+use crate::sockopt::{filter_icmp, never_fragment, set_receive_buffer, set_send_buffer};
 
 #[doc(hidden)]
 pub use crate::released::icmp::*;
@@ -96,10 +96,8 @@ impl Socket {
             .map_err(to_error("socket"))?;
         filter_icmp(&fd, address.is_ipv4(), allowed_types).map_err(to_error("ICMP_FILTER"))?;
         never_fragment(&fd, address.is_ipv4()).map_err(to_error("IP_MTU_DISCOVER"))?;
-        sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES / 2)
-            .map_err(to_error("SO_RCVBUFFORCE"))?;
-        sockopt::set_socket_send_buffer_size_force(&fd, BUFFER_BYTES / 2)
-            .map_err(to_error("SO_SNDBUFFORCE"))?;
+        set_receive_buffer(&fd, BUFFER_BYTES / 2).map_err(to_error("SO_RCVBUF"))?;
+        set_send_buffer(&fd, BUFFER_BYTES / 2).map_err(to_error("SO_SNDBUF"))?;
         rustix::net::bind(&fd, &SocketAddr::new(address, 0)).map_err(to_error("bind"))?;
         Ok(Self { fd, address })
     }

@@ -8,13 +8,13 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rustix::io::Errno;
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::{Prefix, route_message};
 use super::mark_route::MARK_TABLE;
 use super::route::to_ip_addr;
 use super::route_dump::{DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, RouteFilter};
 use super::{Error, Netlink, decode_messages, ignore_errnos, paths};
+use crate::sockopt::set_receive_buffer;
 
 /// A unicast or local route of any table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl MainRouteMonitor {
         let groups = libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
         let netlink = Netlink::subscribe(groups.cast_unsigned())?;
         // Room for about 2,000 events, which one call of `take` reads.
-        let result = set_socket_recv_buffer_size_force(&netlink.socket, 1 << 20);
+        let result = set_receive_buffer(&netlink.socket, 1 << 20);
         result.map(|()| Self(netlink)).map_err(|errno| Error::Open(errno.into()))
     }
 

@@ -7,12 +7,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::{Prefix, default_prefix};
 use super::{Error, Netlink, decode_messages, neighbor, route};
 #[doc(hidden)]
 pub use crate::released::netlink::paths::*;
+use crate::sockopt::set_receive_buffer;
 
 /// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
 /// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
@@ -61,7 +61,7 @@ impl Monitor {
     pub fn open() -> Result<Self, Error> {
         let groups = RTNL_GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
         let netlink = Netlink::subscribe(groups)?;
-        let result = set_socket_recv_buffer_size_force(&netlink.socket, RECV_BUFFER_BYTES);
+        let result = set_receive_buffer(&netlink.socket, RECV_BUFFER_BYTES);
         result.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
     }
 

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage::{self, NewQueueDiscipline, NewTrafficFilter};
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
@@ -21,8 +21,9 @@ pub const FIFO: &str = "pfifo";
 /// every packet first.
 const LAST_PRIORITY: u32 = 0xc100;
 
-const FIRST_INGRESS: FilterList = FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
-const LAST_INGRESS: FilterList = FilterList { priority: LAST_PRIORITY, ..FIRST_INGRESS };
+pub(crate) const FIRST_INGRESS: FilterList =
+    FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
+pub(crate) const LAST_INGRESS: FilterList = FilterList { priority: LAST_PRIORITY, ..FIRST_INGRESS };
 const LAST_EGRESS: FilterList = FilterList { hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
 pub(super) const BRIDGE_BYPASS: FilterList =
     FilterList { priority: LAST_PRIORITY + 1, ..FIRST_INGRESS };
@@ -30,7 +31,7 @@ pub(super) const BRIDGE_BYPASS: FilterList =
 /// Identifies a list of a device's tc filters: the `clsact` hook (ingress or egress) and the
 /// priority.
 #[derive(Clone, Copy)]
-pub(super) struct FilterList {
+pub(crate) struct FilterList {
     hook: u16,
     priority: u32,
 }
@@ -50,6 +51,40 @@ impl FilterList {
         message.header.info = self.priority << 16 | u32::from(ETH_P_ALL.to_be());
         message.attributes = attributes;
         message
+    }
+}
+
+/// The program of a direct-action BPF classifier.
+#[derive(Clone, Copy)]
+pub(crate) enum Classifier<'a> {
+    /// An eBPF program and its name.
+    Program(BorrowedFd<'a>, &'a str),
+    /// A classic program that returns this tc action.
+    Constant(u32),
+}
+
+impl Classifier<'_> {
+    fn options(self) -> [TcFilterBpfOption; 3] {
+        /// From `linux/pkt_cls.h`.
+        const TCA_BPF_OPS_LEN: u16 = 4;
+        const TCA_BPF_OPS: u16 = 5;
+        /// The instruction `ret #k` (`BPF_RET | BPF_K`, `linux/bpf_common.h`).
+        const RETURN: u16 = 0x06;
+        let flags = TcFilterBpfOption::Flags(TcBpfFlags::DirectAction);
+        match self {
+            Self::Program(program, name) => [
+                TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+                TcFilterBpfOption::ProgName(name.to_owned()),
+                flags,
+            ],
+            Self::Constant(action) => {
+                let option = |kind, value| TcFilterBpfOption::Other(DefaultNla::new(kind, value));
+                // A `struct sock_filter`: the opcode, two jump offsets and the operand.
+                let instruction = [&RETURN.to_ne_bytes()[..], &[0; 2], &action.to_ne_bytes()];
+                let length = option(TCA_BPF_OPS_LEN, 1_u16.to_ne_bytes().into());
+                [length, option(TCA_BPF_OPS, instruction.concat()), flags]
+            }
+        }
     }
 }
 
@@ -98,7 +133,7 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let list = if is_ingress { LAST_INGRESS } else { LAST_EGRESS };
-        self.set_filter(index, list, handle, program, name)
+        self.set_filter(index, list, handle, Classifier::Program(program, name))
     }
 
     /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
@@ -112,7 +147,7 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        self.set_filter(index, FIRST_INGRESS, handle, program, name)
+        self.set_filter(index, FIRST_INGRESS, handle, Classifier::Program(program, name))
     }
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
@@ -153,22 +188,16 @@ impl Netlink {
         ignore_errnos(&[Errno::INVAL], self.modify(context, qdisc, 0))
     }
 
-    fn set_filter(
+    pub(crate) fn set_filter(
         &mut self,
         index: u32,
         list: FilterList,
         handle: u32,
-        program: BorrowedFd<'_>,
-        name: &str,
+        classifier: Classifier<'_>,
     ) -> Result<(), Error> {
         let operation = "attach a tc program to";
         self.add_if_missing(operation, index, NewQueueDiscipline(clsact_message(index)))?;
-        let options = [
-            TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
-            TcFilterBpfOption::ProgName(name.to_owned()),
-            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
-        ];
-        let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+        let options = TcAttribute::Options(classifier.options().map(TcOption::Bpf).into());
         let attributes = vec![TcAttribute::Kind("bpf".to_owned()), options];
         let request = NewTrafficFilter(list.message(index, handle, attributes));
         self.modify_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)

@@ -3,9 +3,8 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use netdev::sockopt;
+use netdev::sockopt::{self, set_receive_buffer, set_send_buffer};
 use rustix::io::Errno;
-use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use thiserror::Error;
 
@@ -211,8 +210,8 @@ pub(super) fn open_bound(index: u32, options: &Options) -> Result<Socket, Socket
     // Request half of each buffer size, because the kernel doubles it to allow for its overhead.
     let [receive, send] =
         [options.receive_bytes, options.send_bytes].map(|bytes| bytes as usize / 2);
-    set_socket_recv_buffer_size_force(&socket, receive).map_err(to_error("SO_RCVBUFFORCE"))?;
-    set_socket_send_buffer_size_force(&socket, send).map_err(to_error("SO_SNDBUFFORCE"))?;
+    set_receive_buffer(&socket, receive).map_err(to_error("SO_RCVBUF"))?;
+    set_send_buffer(&socket, send).map_err(to_error("SO_SNDBUF"))?;
     sockopt::deafen(&socket).map_err(to_error("SO_ATTACH_FILTER"))?;
     system::bind(&socket, index).map_err(to_error("bind"))?;
     let membership = match options.membership {

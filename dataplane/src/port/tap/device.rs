@@ -33,15 +33,15 @@ pub struct TapError {
 }
 
 /// Opens `queues` queues of the TAP `name` in the calling thread's namespace, and creates the
-/// device if necessary. It gets all supported offloads and heddle's flow steering, and has no
-/// carrier yet. A new device is deleted with its queues unless it is [made
+/// device if necessary. It gets all supported offloads and, if eBPF is permitted, heddle's flow
+/// steering. It has no carrier yet. A new device is deleted with its queues unless it is [made
 /// persistent](set_persistent).
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues = open_unsteered(name, queues)?;
-    if let Some(queue) = queues.first() {
-        let program =
-            steering::load(Layer::Ethernet).map_err(to_error("loading the steering program"))?;
+    let program =
+        steering::load(Layer::Ethernet).map_err(to_error("loading the steering program"))?;
+    if let Some((queue, program)) = queues.first().zip(program) {
         ioctl_by_pointer(queue, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
             .map_err(to_error("TUNSETSTEERINGEBPF"))?;
     }

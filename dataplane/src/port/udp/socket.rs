@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use netdev::sockopt::{allow_fragments, deafen, never_fragment};
+use netdev::sockopt::{
+    allow_fragments, deafen, never_fragment, set_receive_buffer, set_send_buffer,
+};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
@@ -124,8 +126,7 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
     let socket = udp_socket(options)?;
     let to_error = |step| os_error(options, step);
     sockopt::set_socket_reuseport(&socket, reuse_port).map_err(to_error("SO_REUSEPORT"))?;
-    sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
-        .map_err(to_error("SO_RCVBUFFORCE"))?;
+    set_receive_buffer(&socket, options.receive_bytes / 2).map_err(to_error("SO_RCVBUF"))?;
     system::enable_gro(&socket).map_err(to_error("UDP_GRO"))?;
     if options.address.is_ipv4() {
         sockopt::set_ip_recvtos(&socket, true).map_err(to_error("IP_RECVTOS"))?;
@@ -158,8 +159,7 @@ fn udp_socket(options: &Options) -> Result<OwnedFd, Error> {
         sockopt::set_ipv6_v6only(&socket, true).map_err(to_error("IPV6_V6ONLY"))?;
     }
     never_fragment(&socket, is_v4).map_err(to_error("IP_MTU_DISCOVER"))?;
-    sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
-        .map_err(to_error("SO_SNDBUFFORCE"))?;
+    set_send_buffer(&socket, options.send_bytes / 2).map_err(to_error("SO_SNDBUF"))?;
     Ok(socket)
 }
 

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+use netdev::sockopt::set_receive_buffer;
 
 use super::rig::{Rig, in_netns};
 use crate::lab::Result;
@@ -132,6 +132,6 @@ fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr)> {
 fn bind() -> std::io::Result<UdpSocket> {
     let socket = UdpSocket::bind(WILDCARD)?;
     socket.set_nonblocking(true)?;
-    set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)?;
+    set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
     Ok(socket)
 }

@@ -3,8 +3,8 @@
 use std::os::fd::OwnedFd;
 
 use netdev::netns::Netns;
+use netdev::sockopt::set_receive_buffer;
 use rustix::io::Errno;
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};
 
 use super::{Error, Result};
@@ -29,7 +29,7 @@ impl Listener {
 
     /// Sets how many bytes of frames may wait for [`Listener::frames`].
     pub fn set_buffer_size(&self, bytes: usize) -> Result<()> {
-        set_socket_recv_buffer_size_force(&self.socket, bytes).map_err(listen_error)
+        set_receive_buffer(&self.socket, bytes).map_err(listen_error)
     }
 
     /// Returns the frames captured since the last call.

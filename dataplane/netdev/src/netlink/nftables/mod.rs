@@ -9,11 +9,11 @@ mod table;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE};
 use rustix::io::Errno;
-use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 pub use super::netfilter::Attributes;
 use super::netfilter::{ANY_FAMILY, ARP, INET, Message, text};
 use super::{Context, Error, Netlink, ignore_errnos};
+use crate::sockopt::set_send_buffer;
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
 pub use rule::{Action, Key, Mark, Match, Rule, state, status};
 pub use set::Set;
@@ -112,7 +112,7 @@ impl Nftables {
         let batch = self.0.encode(messages);
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it
         // fails, the send reports the error.
-        let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
+        let _ = set_send_buffer(&self.0.socket, batch.len() + 4096);
         self.0.send_and_receive::<Message>(context, &batch, &mut |_| true).map(drop)
     }
 }
