@@ -267,7 +267,8 @@ pub(super) struct Doctor {
 pub(super) struct Lab {
     /// The scenario: bridge (networks on one host), ports (each port type compared with its
     /// alternative), overlay (a two-host network compared with kernel VXLAN), secure (an encrypted
-    /// overlay) or services (backends on three hosts: draining, backend failure and host failure).
+    /// overlay), services (backends on three hosts: draining, backend failure and host failure) or
+    /// cluster (five hosts, with killed members and a partition).
     #[arg(default_value = "bridge")]
     pub(super) scenario: Scenario,
     /// Keep offloads enabled on the veth between two hosts. By default they are disabled, so that

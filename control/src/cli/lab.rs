@@ -53,7 +53,12 @@ fn exec_in_user_namespace(heddle: &Path) -> Failure {
          {}",
         command_line(heddle)
     );
-    let error = userns::run_as_root(Command::new(heddle).args(std::env::args_os().skip(1))).exec();
+    let mut command = Command::new(heddle);
+    // The namespace has its own `/run`.
+    if std::env::temp_dir().starts_with("/run") {
+        command.env("TMPDIR", "/run");
+    }
+    let error = userns::run_as_root(command.args(std::env::args_os().skip(1))).exec();
     Failure::failed(format!("cannot enter a user namespace: {error}"))
 }
 

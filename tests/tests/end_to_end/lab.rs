@@ -144,7 +144,7 @@ fn unprivileged_lab_runs_in_a_user_namespace_and_says_so() {
     for scenario in ["bridge"].iter().chain(others) {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", &script]).arg(directory.path().join("heddle"));
-        let report = stdout_of(command.arg(scenario).env_remove("TMPDIR"));
+        let report = stdout_of(command.arg(scenario));
         assert_contains_all(&report, &[" 0 failed", "workers only, without flow offload"]);
     }
 }

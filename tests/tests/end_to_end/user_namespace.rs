@@ -3,7 +3,8 @@
 
 use tests::prelude::*;
 
-const CONFIG: &str = "[host]\\nstate = \"/run/state\"\\nworkers = 2\\n";
+const CONFIG: &str =
+    "[host]\\nstate = \"/run/state\"\\nworkers = [0, 1]\\n[underlay]\\ndevice = \"eth0\"\\n";
 
 /// A host in its own user, mount, network, PID and UTS namespaces. Its root can write this
 /// machine's files, so heddle's are all in `/run`.
@@ -27,6 +28,7 @@ impl Host {
              ip address add 192.0.2.{number}/24 dev eth0 && ip route add default via 192.0.2.1 && \
              printf '{CONFIG}' >/run/heddle.toml"
         ));
+        host.run(&format!("mkdir /run/bin && ln -s '{}' /run/bin/heddle", heddle().display()));
         host.run("heddle run --config /run/heddle.toml >/run/log 2>&1 &");
         host.retry("heddle show ports");
         host
@@ -37,8 +39,8 @@ impl Host {
         let mut command = Command::new("nsenter");
         command.args(["--target", &pid.to_string(), "-U", "-n", "-m", "-u"]);
         command.args([&format!("--pid=/proc/{pid}/ns/pid_for_children"), "--preserve-credentials"]);
-        let script = format!("heddle() {{ \"$0\" \"$@\"; }}; {line}");
-        result_of(command.args(["sh", "-c", &script]).arg(heddle()).env("TMPDIR", "/run"))
+        let script = format!("PATH=/run/bin:$PATH; {line}");
+        result_of(command.args(["sh", "-c", &script]).env("TMPDIR", "/run"))
     }
 
     fn run(&self, line: &str) -> String {
