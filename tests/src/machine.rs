@@ -16,6 +16,10 @@ use crate::{heddle, result_of, within};
 const TOOL_VARIABLES: [&str; 3] =
     ["HEDDLE_PODMAN", "HEDDLE_TESTCONTAINERS", "HEDDLE_KUBERNETES_PATH"];
 
+/// Replaces the directories in which `heddle setup` installs files. `/usr/local/bin` is private
+/// already.
+const HIDE_USR_LOCAL: &str = "mount -t tmpfs -o mode=755 tmpfs /usr/local/lib && mount -t tmpfs -o mode=755 tmpfs /usr/local/share";
+
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it
@@ -30,7 +34,10 @@ impl Machine {
         let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
         let tools = TOOL_VARIABLES.iter().filter_map(env::var_os).map(PathBuf::from);
         let tools: Vec<_> = tools.collect();
-        Self(machine::Machine::boot_sharing(container, disk, &heddle(), &path, &tools).unwrap())
+        let machine = machine::Machine::boot_sharing(container, disk, &heddle(), &path, &tools);
+        let machine = Self(machine.unwrap());
+        machine.run(HIDE_USR_LOCAL);
+        machine
     }
 
     /// Translates a path of this machine into one that the test can open. It must not lead through
@@ -96,6 +103,11 @@ impl Machine {
     pub fn start_docker(&self) {
         self.spawn_docker();
         self.retry("docker version");
+        self.import_image();
+    }
+
+    /// Imports the image `web` into the running engine.
+    pub fn import_image(&self) {
         self.0.import_image().unwrap();
     }
 

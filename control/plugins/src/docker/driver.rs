@@ -17,6 +17,7 @@ use super::ipam::{ADDRESS_SPACES, Pools};
 use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
 use super::options;
 use super::remembered_rules::RememberedRules;
+use super::sandboxes::Sandboxes;
 use super::state::{Entry, StateFile};
 use super::swarm::Scope;
 use crate::network::prefer_offload;
@@ -30,6 +31,8 @@ pub(super) struct Driver {
     pub(super) engine: OnceCell<Engine>,
     /// The process that has connected last.
     pub(super) engine_process: Cell<EngineProcess>,
+    /// `None` in a managed plugin, which does not see the engine's process.
+    pub(super) sandboxes: Option<Sandboxes>,
     pub(super) scope: Scope,
     pub(super) state: StateFile,
     pub(super) remembered_rules: RememberedRules,
@@ -87,6 +90,7 @@ impl Driver {
             client,
             engine: OnceCell::new(),
             engine_process: Cell::default(),
+            sandboxes: None,
             scope,
             state,
             remembered_rules: RememberedRules::default(),
@@ -110,6 +114,13 @@ impl Driver {
 
     pub(super) fn refusing(self, state_error: &crate::Error) -> Self {
         Self { state_error: Some(state_error.to_string()), ..self }
+    }
+
+    /// Keeps the paths of sandboxes valid after an engine has started or exited.
+    pub(super) fn follow_engine(&self, engine: EngineProcess) {
+        if let Some(sandboxes) = &self.sandboxes {
+            sandboxes.follow(engine);
+        }
     }
 
     /// Handles one plugin method; `None` if it is not implemented.

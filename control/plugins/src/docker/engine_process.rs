@@ -2,6 +2,7 @@
 //! engine's API does not report.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use client::objects::{Keys, Network};
 use serde::Deserialize;
@@ -30,8 +31,29 @@ impl EngineProcess {
         Self(connection.peer_cred().ok().and_then(|peer| peer.pid()).unwrap_or(0))
     }
 
-    pub(super) fn of_pid_file(path: &std::path::Path) -> Self {
+    pub(super) fn of_pid_file(path: &Path) -> Self {
         Self(fs::read_to_string(path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0))
+    }
+
+    /// The path by which other processes reach the engine's `path`.
+    pub(super) fn path_of(self, path: &Path) -> PathBuf {
+        Path::new(&format!("/proc/{}/root", self.0)).join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    /// The inverse of [`Self::path_of`].
+    pub(super) fn split_path(path: &Path) -> Option<(Self, PathBuf)> {
+        let (pid, rest) = path.to_str()?.strip_prefix("/proc/")?.split_once("/root")?;
+        Some((Self(pid.parse().ok()?), rest.into()))
+    }
+
+    /// The engine's `mountinfo`, if it runs in another mount namespace than this process.
+    pub(super) fn mounts_if_separate(self) -> Option<String> {
+        let namespace = fs::read_link(format!("/proc/{}/ns/mnt", self.0)).ok()?;
+        if namespace == fs::read_link("/proc/self/ns/mnt").ok()? || !self.is_running() {
+            return None;
+        }
+        let bytes = fs::read(format!("/proc/{}/mountinfo", self.0)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// The name servers that the engine gives its containers in place of the host's.

@@ -53,6 +53,8 @@ pub(super) enum DriverError {
         "the container's rules cannot be enforced: {0}. Rules in a swarm need Docker Engine 28 or later, and so do domain rules if the host's name server has a loopback address"
     )]
     Unconfined(String),
+    #[error("cannot link to the containers' namespaces in the engine's mount namespace: {0}")]
+    Sandbox(std::io::Error),
     #[error("Docker network {0} is unknown to heddle")]
     UnknownNetwork(String),
     #[error("network `{0}` no longer exists in heddle")]

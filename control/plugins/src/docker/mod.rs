@@ -37,6 +37,7 @@ mod ports;
 mod problems;
 mod remembered_rules;
 mod reply;
+mod sandboxes;
 mod services;
 mod shared_parent;
 mod signals;
@@ -73,8 +74,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, LocalSet};
 
 use driver::Driver;
+use engine_process::EngineProcess;
 use error::{DriverError, Result};
 use remembered_rules::RememberedRules;
+use sandboxes::Sandboxes;
 use state::StateFile;
 
 pub use aliases::container_names;
@@ -112,6 +115,7 @@ impl Plugin {
         };
         if scope == Scope::Local {
             driver.remembered_rules = RememberedRules::open(state)?;
+            driver.sandboxes = Some(Sandboxes::beside(api));
         }
         Ok(Self { driver: Rc::new(driver), socket })
     }
@@ -159,13 +163,16 @@ impl Plugin {
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
                     if !driver.engine_process.get().is_running() {
                         was_connected = false;
+                        driver.follow_engine(EngineProcess::default());
                         driver.schedule_orphan_cleanup();
                     }
                 }
                 accepted = socket.accept() => match accepted {
                     Ok(stream) => {
-                        driver.engine_process.set(engine_process::EngineProcess::of(&stream));
-                        connections.spawn_local(serve_connection(stream, Rc::clone(&driver)));
+                        let peer = EngineProcess::of(&stream);
+                        driver.engine_process.set(peer);
+                        driver.follow_engine(peer);
+                        connections.spawn_local(serve_connection(stream, peer, Rc::clone(&driver)));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection from Docker");
@@ -216,6 +223,9 @@ async fn remove_leftovers(driver: Rc<Driver>) {
 async fn watch_engine(driver: Rc<Driver>) {
     let Some(engine) = driver.engine.get() else { return };
     let sync_aliases = async || {
+        if driver.sandboxes.as_ref().is_some_and(Sandboxes::has_links) {
+            driver.follow_engine(engine.process().await);
+        }
         let describer = aliases::Describer::of_driver(engine, driver.api().await, &driver);
         tokio::try_join!(describer.run(), driver.remove_unlisted_endpoints(engine)).map(drop)
     };
@@ -231,9 +241,9 @@ async fn retry_cleanup(remove: impl AsyncFn() -> Result<()>) {
     }
 }
 
-async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
+async fn serve_connection(stream: UnixStream, peer: EngineProcess, driver: Rc<Driver>) {
     let service =
-        service_fn(|request| async { Ok::<_, Infallible>(respond(&driver, request).await) });
+        service_fn(|request| async { Ok::<_, Infallible>(respond(&driver, peer, request).await) });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
     {
         tracing::debug!(%error, "connection to Docker lost");
@@ -242,12 +252,24 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
 
 /// Handles one HTTP request from Docker. An error is returned in the JSON field `Err`, which Docker
 /// shows to the user.
-async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
+async fn respond(
+    driver: &Driver,
+    peer: EngineProcess,
+    request: Request<Incoming>,
+) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let result = async {
         // The body is JSON, whatever its content type.
         let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
-        driver.handle(&method, parse_body(&body.map_err(DriverError::Body)?.to_bytes())?).await
+        let mut body = parse_body(&body.map_err(DriverError::Body)?.to_bytes())?;
+        // The key is a path in the mount namespace of the connection's peer.
+        if let (Some(sandboxes), Some(Value::String(key))) =
+            (&driver.sandboxes, body.get_mut("SandboxKey"))
+        {
+            let path = sandboxes.locate(peer, Path::new(key)).map_err(DriverError::Sandbox)?;
+            *key = path.to_string_lossy().into_owned();
+        }
+        driver.handle(&method, body).await
     };
     let error_reply = |status, message: String| (status, json!({ "Err": message }));
     let (status, json) = match result.await {

@@ -2,6 +2,7 @@
 
 mod docker;
 mod domains;
+mod engine_mounts;
 mod generated;
 mod internet;
 mod log;
