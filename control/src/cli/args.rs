@@ -47,13 +47,20 @@ pub(super) enum Command {
         #[arg(long, value_name = "PROTOCOL", hide = true)]
         take_over: Option<u32>,
     },
-    /// Configure this host with defaults, and restart the daemon with systemd.
+    /// Install heddle, configure this host with defaults, and restart the daemon.
+    ///
+    /// Without a package, this copies the program to /usr/local/bin, and installs its systemd units
+    /// and manuals. Edited files are kept.
     ///
     /// The underlay follows the swarm's data path, or else the default route. heddle serves Docker
     /// Engine, installs its plugin for swarm mode, avoids the swarm's ports, and forms its cluster
     /// from the swarm's nodes. There is a bridge network `default`. A file with settings of its own
     /// is not changed.
     Setup(super::setup::Options),
+    /// Stop the daemon, and remove its devices and what `heddle setup` has installed.
+    ///
+    /// The configuration and the state are kept, and edited files get the extension `.saved`.
+    Uninstall(super::uninstall::Options),
     /// Show this host, its networks, containers and services, and any problems.
     Status {
         /// Print all of it as JSON.

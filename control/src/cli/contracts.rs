@@ -44,11 +44,7 @@ pub(super) enum Schema {
 pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
     match contract {
         Contract::Schema { of } => print_json(&of.document()),
-        Contract::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::command(), "heddle", &mut script);
-            print(String::from_utf8_lossy(&script))
-        }
+        Contract::Completions { shell } => print(String::from_utf8_lossy(&completions(*shell))),
         Contract::Man { directory } => {
             write_man_pages(directory).map_err(|error| Failure::of_file(directory, error))
         }
@@ -56,7 +52,7 @@ pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
 }
 
 impl Schema {
-    fn document(self) -> Value {
+    pub(super) fn document(self) -> Value {
         match self {
             Self::Config => config::json_schema(),
             Self::Api => api::openapi(),
@@ -65,10 +61,31 @@ impl Schema {
     }
 }
 
+pub(super) fn completions(shell: Shell) -> Vec<u8> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "heddle", &mut script);
+    script
+}
+
+/// The file name and the text of each manual page.
+pub(super) fn man_pages() -> std::io::Result<Vec<(String, Vec<u8>)>> {
+    let mut root = Arguments::command().disable_help_subcommand(true);
+    root.build();
+    let mut pages = vec![("heddle.toml.5".to_owned(), config::manual_page().into_bytes())];
+    let mut commands = vec![&root];
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().filter(|command| !command.is_hide_set()));
+        let page = clap_mangen::Man::new(command.clone());
+        let mut text = Vec::new();
+        page.render(&mut text)?;
+        pages.push((page.get_filename(), text));
+    }
+    Ok(pages)
+}
+
 fn write_man_pages(directory: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
-    clap_mangen::generate_to(Arguments::command(), directory)?;
-    std::fs::write(directory.join("heddle.toml.5"), config::manual_page())
+    man_pages()?.into_iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
 }
 
 #[cfg(test)]

@@ -135,6 +135,7 @@ fn check_objects(client: &Client, input: &DoctorInput) -> Result<Vec<Check>, cli
         Err(_) => Vec::new(),
     };
     checks.extend(check_node(node, &input.plugin));
+    checks.extend(super::install::check());
     checks.extend(doctor::check_docker_networks(client)?);
     checks.extend(swarm_checks);
     Ok(checks)

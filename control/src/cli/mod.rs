@@ -14,6 +14,7 @@ mod generate;
 mod guest;
 mod guest_arguments;
 mod help;
+mod install;
 mod lab;
 mod log;
 mod names;
@@ -35,6 +36,7 @@ mod status;
 mod stop;
 mod top;
 mod trace;
+mod uninstall;
 
 use std::env;
 use std::ffi::OsString;
@@ -128,6 +130,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Setup(options) => setup::run(&options),
+        Command::Uninstall(options) => uninstall::run(&options),
         Command::Status { json } => status::run(&connect()?, json),
         Command::Check { config } => print(check::check(&config)?),
         Command::Fingerprint { config } => fingerprint::run(config.as_deref()),

@@ -1,9 +1,12 @@
-//! What systemd knows of `heddle.service`.
+//! Queries and controls heddle's systemd units.
 
 use std::path::Path;
 use std::process::Command;
 
+use super::Failure;
+
 pub(super) const UNIT: &str = "heddle.service";
+pub(super) const DOCKER_SOCKET_UNIT: &str = "heddle-docker.socket";
 /// This directory exists only if systemd is the init system (sd_booted(3)).
 const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
 
@@ -19,15 +22,47 @@ pub(super) fn has_systemd() -> bool {
     Path::new(SYSTEMD_DIRECTORY).exists()
 }
 
+pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
+    let status = Command::new("systemctl").args(arguments).status();
+    if status.map_err(|error| Failure::of_file(Path::new("systemctl"), error))?.success() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("`systemctl {}` failed", arguments.join(" "))))
+}
+
+/// Makes systemd read its unit files again, if it runs.
+pub(super) fn reload_units() -> Result<(), Failure> {
+    if has_systemd() { systemctl(&["daemon-reload"]) } else { Ok(()) }
+}
+
+pub(super) fn is_enabled(unit: &str) -> bool {
+    output_of(&["is-enabled", unit]).is_some_and(|state| state.trim() == "enabled")
+}
+
+/// Stops a unit, unless it is inactive or unknown.
+pub(super) fn stop(unit: &str) -> Result<(), Failure> {
+    match output_of(&["is-active", unit]).as_deref().map(str::trim) {
+        None | Some("" | "inactive" | "unknown") => Ok(()),
+        Some("failed") => systemctl(&["reset-failed", unit]),
+        Some(_) => systemctl(&["stop", unit]),
+    }
+}
+
+/// The standard output of `systemctl`; `None` without systemd.
+fn output_of(arguments: &[&str]) -> Option<String> {
+    let output = has_systemd().then(|| Command::new("systemctl").args(arguments).output())?.ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 impl Service {
     /// Asks systemd. `None` if the host has none, or if it does not answer.
     pub(super) fn query() -> Option<Self> {
-        if !has_systemd() {
-            return None;
-        }
-        let arguments = ["show", "--property=UnitFileState,ActiveState,Result", UNIT];
-        let output = Command::new("systemctl").args(arguments).output().ok()?;
-        Self::parse(&String::from_utf8_lossy(&output.stdout))
+        Self::parse(&output_of(&["show", "--property=UnitFileState,ActiveState,Result", UNIT])?)
+    }
+
+    /// Whether the unit has no process, and is not about to start one.
+    pub(super) fn is_stopped(&self) -> bool {
+        matches!(&*self.active_state, "inactive" | "failed")
     }
 
     /// Why a daemon should be running, as a sentence about the unit. `None` if none should.

@@ -1,21 +1,22 @@
-//! The default configuration: `heddle setup` writes it to the configuration file, and `heddle run`
-//! uses it if there is none.
+//! `heddle setup`, and the default configuration: that command writes it to the configuration file,
+//! and `heddle run` uses it if there is none.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
 use base::files::write_private;
+use client::Client;
 use config::{Configuration, HostConfig, Outside};
 use ipnet::IpNet;
 use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
 use super::args::CONFIG_PATH;
-use super::service::{UNIT, has_systemd};
-use super::setup_pods::PodNetwork;
-use super::{Failure, print};
+use super::install::{self, Installation};
+use super::service::{Service, UNIT, has_systemd, systemctl};
+use super::setup_pods::{self, PodNetwork};
+use super::{Failure, control, print, setup_podman, stop};
 
 /// The file in the state directory that `heddle run` generates.
 const GENERATED_CONFIG_FILE: &str = "default.toml";
@@ -24,6 +25,7 @@ const GENERATED_CONFIG_FILE: &str = "default.toml";
 const UNDERLAY_TOML: &str = "\n[underlay]\nvxlan_port = 4790\n";
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
+const NO_SYSTEMD_ADVICE: &str = "systemd is not running: start the daemon with `heddle run`";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
@@ -33,6 +35,10 @@ pub(super) struct Options {
     underlay: Option<String>,
     #[command(flatten)]
     pods: PodNetwork,
+    /// Only install, as a package does: keep the configuration, and upgrade a running daemon
+    /// without packet loss.
+    #[arg(long, conflicts_with_all = ["underlay", "subnets"])]
+    install_only: bool,
 }
 
 /// Returns the configuration file for `heddle run` without `--config`. If the host has none, a
@@ -59,35 +65,83 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Failure> {
+    let installation = Installation::plan()?;
+    if options.install_only {
+        return start_or_upgrade(&installation.apply()?);
+    }
     let config = write_config(options)?;
-    options.pods.install()?;
+    let program = installation.apply()?;
+    options.pods.install(&program)?;
     if config.underlay.is_none() {
         print(format!("for overlays, add this to {CONFIG_PATH}:\n{UNDERLAY_TOML}"))?;
     }
-    super::setup_podman::run()?;
+    setup_podman::run(&program)?;
     if !has_systemd() {
-        return print("systemd is not running: start the daemon with `heddle run`");
+        return print(NO_SYSTEMD_ADVICE);
     }
-    for action in ["enable", "restart"] {
-        let status = Command::new("systemctl").args([action, UNIT]).status();
-        if !status.map_err(file_error(Path::new("systemctl")))?.success() {
-            return Err(Failure::failed(format!("`systemctl {action} {UNIT}` failed")));
-        }
-    }
+    require_no_other_daemon(&config.host.api)?;
+    systemctl(&["enable", UNIT])?;
+    systemctl(&["restart", UNIT])?;
     print("heddle is running")?;
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
+/// Makes the host run `program`, as `packaging/debian/postinst` does.
+fn start_or_upgrade(program: &Path) -> Result<(), Failure> {
+    setup_pods::repair_link(program)?;
+    setup_podman::repair_link(program)?;
+    let api = stop::host_settings(None)?.api;
+    if has_systemd() {
+        require_no_other_daemon(&api)?;
+        write_missing_config()?;
+        systemctl(&["enable", UNIT])?;
+    }
+    if stop::is_running(&api) {
+        return control::upgrade(&Client::new(&api)?, Some(program.to_owned()), false);
+    }
+    if !has_systemd() {
+        return print(NO_SYSTEMD_ADVICE);
+    }
+    systemctl(&["restart", UNIT])?;
+    print("heddle is running")
+}
+
+/// The service would fail and restart for as long as another daemon has its state directory.
+fn require_no_other_daemon(api: &Path) -> Result<(), Failure> {
+    if Service::query().is_some_and(|service| service.is_stopped()) && stop::is_running(api) {
+        return Err(Failure::failed(format!(
+            "a daemon runs outside {UNIT}: run `heddle stop`, and then this command again"
+        )));
+    }
+    Ok(())
+}
+
+/// The unit needs a file. It gets the one that `heddle run` has used so far, or an empty one.
+fn write_missing_config() -> Result<(), Failure> {
+    if fs::symlink_metadata(CONFIG_PATH).is_ok() {
+        return Ok(());
+    }
+    save_config(&read_generated_config().unwrap_or_else(|_| install::files::empty_config()))
+}
+
+fn read_generated_config() -> io::Result<String> {
+    fs::read_to_string(HostConfig::default().state.join(GENERATED_CONFIG_FILE))
+}
+
+fn save_config(text: &str) -> Result<(), Failure> {
+    let path = Path::new(CONFIG_PATH);
+    path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
+    fs::write(path, text).map_err(file_error(path))
+}
+
 /// Writes the default configuration if the file is missing or empty, and adds what the options ask
 /// for to a file that `heddle setup` wrote.
-fn write_config(Options { underlay, pods }: &Options) -> Result<Configuration, Failure> {
+fn write_config(Options { underlay, pods, .. }: &Options) -> Result<Configuration, Failure> {
     let path = Path::new(CONFIG_PATH);
     let old_config =
         path.exists().then(|| Configuration::load(path)).transpose()?.unwrap_or_default();
     let text = if old_config == Configuration::default() {
-        let generated_file =
-            fs::read_to_string(HostConfig::default().state.join(GENERATED_CONFIG_FILE));
-        generated_file.or_else(|_| generate_config(&pods.subnets))?
+        read_generated_config().or_else(|_| generate_config(&pods.subnets))?
     } else {
         let pod_network_toml = pods.toml_to_add(&old_config)?;
         let has_pod_network = pod_network_toml.is_empty() && !pods.subnets.is_empty();
@@ -95,7 +149,8 @@ fn write_config(Options { underlay, pods }: &Options) -> Result<Configuration, F
             let text =
                 if pod_network_toml.is_empty() { generate_config(&[])? } else { pod_network_toml };
             let message = format!(
-                "{CONFIG_PATH} has settings of its own; add what it lacks of these:\n\n{text}"
+                "{CONFIG_PATH} has settings of its own. To run the service with them, use \
+                 --install-only; or add what it lacks of these:\n\n{text}"
             );
             return Err(Failure::failed(message));
         } else if pod_network_toml.is_empty() && underlay.is_none() {
@@ -109,8 +164,7 @@ fn write_config(Options { underlay, pods }: &Options) -> Result<Configuration, F
         None => text,
     };
     let config = Configuration::parse(&text, CONFIG_PATH)?;
-    path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
-    fs::write(path, &text).map_err(file_error(path))?;
+    save_config(&text)?;
     print(format!("wrote {CONFIG_PATH}; {OPEN_PORTS_ADVICE}"))?;
     Ok(config)
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
-use std::{env, fs, io};
+use std::{fs, io};
 
 use config::Configuration;
 use ipnet::IpNet;
@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::args::CONFIG_PATH;
+use super::install::remove_file;
 use super::{Failure, print};
 use crate::run::cni;
 
@@ -72,12 +73,12 @@ impl PodNetwork {
     }
 
     /// Installs the CNI plugin, and the configuration list that the daemon passes to the runtime.
-    pub(super) fn install(&self) -> Result<(), Failure> {
+    pub(super) fn install(&self, program: &Path) -> Result<(), Failure> {
         if self.subnets.is_empty() {
-            return Ok(());
+            return repair_link(program);
         }
         let plugin = Path::new(PLUGIN_PATH);
-        link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
+        link_binary(plugin, program).map_err(|error| Failure::of_file(plugin, error))?;
         let conflist_path = cni::source_conflist_path(Path::new(CONFIG_PATH));
         if !conflist_path.exists() {
             let has_status = portmap_supports(STATUS_VERSION);
@@ -105,6 +106,24 @@ impl PodNetwork {
         }
         Ok(())
     }
+}
+
+/// Links the plugin to `program` if the link's target has been removed, as with an installation.
+pub(super) fn repair_link(program: &Path) -> Result<(), Failure> {
+    let plugin = Path::new(PLUGIN_PATH);
+    if !plugin.is_symlink() || plugin.exists() {
+        return Ok(());
+    }
+    link_binary(plugin, program).map_err(|error| Failure::of_file(plugin, error))
+}
+
+/// Removes the link to the plugin, and the runtime's configuration list.
+pub(super) fn remove() -> Result<(), Failure> {
+    let plugin = Path::new(PLUGIN_PATH);
+    if plugin.is_symlink() {
+        remove_file(plugin)?;
+    }
+    remove_file(&Path::new(cni::CONFIG_DIRECTORY).join(cni::CONFLIST_NAME))
 }
 
 /// containerd 1.6 reads only `cniVersion`, and supports none after 1.0.0. Later runtimes use the
@@ -141,13 +160,12 @@ fn portmap_supports(version: &str) -> bool {
     installed.peek().is_some() && installed.all(supports)
 }
 
-/// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to this binary if
-/// that is not installed.
-fn link_binary(link: &Path) -> io::Result<()> {
-    let heddle = env::current_exe()?;
+/// Creates `link` as a symbolic link to `heddle-cni`, which starts faster, or to `heddle` if that
+/// is not installed.
+fn link_binary(link: &Path, heddle: &Path) -> io::Result<()> {
     let resolve_path = |path| heddle.with_file_name(path).canonicalize().ok();
     let binary =
-        PLUGIN_BINARIES.into_iter().find_map(resolve_path).unwrap_or_else(|| heddle.clone());
+        PLUGIN_BINARIES.into_iter().find_map(resolve_path).unwrap_or_else(|| heddle.to_owned());
     link.parent().map_or(Ok(()), fs::create_dir_all)?;
     if link != heddle && link.symlink_metadata().is_ok() {
         fs::remove_file(link)?;

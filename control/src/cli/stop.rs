@@ -1,6 +1,7 @@
 //! `heddle stop`. With `--detach`, it also cleans up after a daemon that is not running.
 
 use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use client::Client;
@@ -32,13 +33,18 @@ pub(super) fn run(api: &Path, detach: bool, config: Option<&Path>) -> Result<(),
     }
 }
 
+/// Whether a daemon listens at `api`.
+pub(super) fn is_running(api: &Path) -> bool {
+    UnixStream::connect(api).is_ok()
+}
+
 fn is_not_running(error: &client::Error) -> bool {
     matches!(error, client::Error::Unreachable { source, .. }
         if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
 /// A file that kept the daemon from starting must not keep its devices from being removed.
-fn host_settings(config: Option<&Path>) -> Result<HostConfig, Failure> {
+pub(super) fn host_settings(config: Option<&Path>) -> Result<HostConfig, Failure> {
     let path = config.unwrap_or(Path::new(CONFIG_PATH));
     match Configuration::load_host(path) {
         Ok(host) => Ok(host),

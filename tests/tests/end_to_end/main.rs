@@ -59,6 +59,7 @@ mod hostile;
 mod hostile_devices;
 mod idle;
 mod impairment;
+mod install;
 mod interop;
 mod iperf3;
 mod ipvlan;

@@ -137,6 +137,10 @@ impl Engine {
         self.post(path, "application/json", body.to_string().into_bytes()).await
     }
 
+    pub(super) async fn delete(&self, path: &str) -> Result<()> {
+        with_timeout(POST_TIMEOUT, self.fetch(Request::delete(path), Vec::new())).await.map(drop)
+    }
+
     async fn get(&self, path: &str) -> Result<Response<Bytes>> {
         with_timeout(RESPONSE_TIMEOUT, self.fetch(Request::get(path), Vec::new())).await
     }

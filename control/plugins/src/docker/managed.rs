@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 /// The name of the plugin's socket, in a directory shared with Docker.
 const SOCKET_NAME: &str = "heddle.sock";
-const PROGRAM_NAME: &str = "heddle";
+pub(super) const PROGRAM_NAME: &str = "heddle";
 /// The host directories that are mounted into the plugin, to provide the executable's shared
 /// libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
@@ -29,6 +29,8 @@ const WRITABLE: &[&str] = &["bind", "rw", "private"];
 /// The environment variable that makes the plugin wait until its host has joined the cluster. It is
 /// set if `host.swarm_setup` installs it.
 pub(super) const EXPECT_CLUSTER_VAR: &str = "HEDDLE_CLUSTER_EXPECTED";
+/// The environment variable with the version of the plugin's program, for `heddle status`.
+pub(super) const VERSION_VAR: &str = "HEDDLE_VERSION";
 
 /// Creates a directory for `docker plugin create`. The plugin uses the daemon at `api`, and keeps
 /// its state in the host directory `state`. Fails if `directory` exists.
@@ -61,7 +63,7 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     // Docker cannot unpack GNU sparse entries, and linkers leave holes in executables.
     archive.sparse(false);
     let mut config = plugin_config(&absolute(api)?, &create_state_dir(state)?);
-    config["env"] = json!([{ "name": EXPECT_CLUSTER_VAR, "value": "1" }]);
+    config["env"] = json!([{ "name": EXPECT_CLUSTER_VAR, "value": "1" }, version_variable()]);
     let config = config.to_string();
     let mut header = tar::Header::new_gnu();
     header.set_mode(0o600);
@@ -88,11 +90,16 @@ fn plugin_config(api: &Path, state: &Path) -> Value {
     json!({
         "description": "heddle for swarm mode",
         "entrypoint": [format!("/{PROGRAM_NAME}"), "--api", api, "docker-plugin", "--swarm", "--state", state],
+        "env": [version_variable()],
         "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET_NAME },
         "network": { "type": "none" },
         "linux": { "capabilities": [], "allowAllDevices": false, "devices": [] },
         "mounts": libraries.chain([api_bind, state_bind]).collect::<Vec<_>>(),
     })
+}
+
+fn version_variable() -> Value {
+    json!({ "name": VERSION_VAR, "value": env!("CARGO_PKG_VERSION") })
 }
 
 /// Returns the bind mount for the API socket, and the socket's path inside the plugin. Neither the

@@ -22,6 +22,7 @@ mod error;
 mod host_services;
 mod identity;
 mod ifname;
+pub mod installed;
 mod ipam;
 pub mod managed;
 mod manager_search;

@@ -22,15 +22,13 @@ use tokio::time::{sleep, timeout};
 use super::engine::{Engine, EngineError, with_timeout};
 use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
+use super::installed::PLUGIN_NAME;
 use super::membership::{Action, Departure};
 use super::node_files::{NodeFiles, StateError};
 use super::swarm::ENROLMENT_ERROR_FILE;
 use super::swarm_api::{DataPath, Member, SwarmObject};
 use super::{managed, manager_search, membership, swarm_api, tasks};
 
-/// The name of the managed plugin. With the tag `latest`, it would shadow the host-local network
-/// driver `heddle`.
-const PLUGIN_NAME: &str = "heddle:swarm";
 /// The name of the swarm config object whose creator initialises heddle's cluster. A label of the
 /// same name holds that node's ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
