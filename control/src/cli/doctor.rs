@@ -134,7 +134,10 @@ fn check_objects(client: &Client, input: &DoctorInput) -> Result<Vec<Check>, cli
         Ok(node) => doctor::check_swarm_networks(client, node)?,
         Err(_) => Vec::new(),
     };
+    let plugin_checks = node.as_ref().map(|node| super::swarm_plugin::check(client, node));
+    let plugin_checks = plugin_checks.unwrap_or_default();
     checks.extend(check_node(node, &input.plugin));
+    checks.extend(plugin_checks);
     checks.extend(super::install::check());
     checks.extend(doctor::check_docker_networks(client)?);
     checks.extend(swarm_checks);

@@ -34,6 +34,7 @@ mod setup_pods;
 mod show;
 mod status;
 mod stop;
+mod swarm_plugin;
 mod top;
 mod trace;
 mod uninstall;

@@ -113,6 +113,7 @@ mod status;
 mod swarm;
 mod swarm_faults;
 mod swarm_networks;
+mod swarm_plugin;
 mod swarm_setup;
 mod swarm_subnet;
 mod tcp;
