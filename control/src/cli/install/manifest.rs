@@ -18,9 +18,11 @@ pub(super) const PATH: &str = "/usr/local/lib/heddle/installed.json";
 const SAVED_EXTENSION: &str = "saved";
 const EXECUTABLE_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
+const FORMAT: u32 = 1;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
+    format: u32,
     /// The checksum of each file as it was installed.
     files: BTreeMap<PathBuf, Checksum>,
     /// The directories that were created for them.
@@ -46,9 +48,15 @@ impl Manifest {
     /// An empty manifest if nothing is installed.
     pub(super) fn load() -> Result<Self, Failure> {
         let Some(bytes) = read(Path::new(PATH))? else { return Ok(Self::default()) };
-        serde_json::from_slice(&bytes).map_err(|error| {
+        let manifest: Self = serde_json::from_slice(&bytes).map_err(|error| {
             Failure::failed(format!("{PATH}: {error}; remove it, and run `heddle setup`"))
-        })
+        })?;
+        if manifest.format > FORMAT {
+            return Err(Failure::failed(format!(
+                "{PATH} is from a later version; run that version's `heddle uninstall` first"
+            )));
+        }
+        Ok(manifest)
     }
 
     /// Installs `files` in place of the recorded ones. Returns whether anything has changed.
@@ -113,6 +121,7 @@ impl Manifest {
     fn save(&mut self) -> Result<(), Failure> {
         let path = Path::new(PATH);
         self.create_parents(path)?;
+        self.format = FORMAT;
         let text = serde_json::to_vec_pretty(self).map_err(Failure::from_error)?;
         self.write(path, &text)
     }
