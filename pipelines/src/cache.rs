@@ -149,26 +149,36 @@ pub(crate) fn check_egress(
     })
 }
 
+/// Whether the conntrack entries of a cached decision are unchanged. If so, `on_acl_flow` gets the
+/// witness of its ACL flow, if it has one.
 #[inline(always)]
-fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
-    let second_table = match outcome.second_entry {
-        SecondEntry::Acl => &state.flows,
-        SecondEntry::Snat => &state.connections,
-    };
-    state.connections.holds(outcome.nat_witness) && second_table.holds(outcome.second_witness)
+fn is_conntrack_unchanged(
+    state: &WorkerState,
+    outcome: &Outcome,
+    on_acl_flow: impl FnOnce(Witness),
+) -> bool {
+    if !state.connections.holds(outcome.nat_witness) {
+        return false;
+    }
+    let witness = outcome.second_witness;
+    if witness.meter() == Witness::NONE.meter() {
+        return true;
+    }
+    if outcome.second_entry == SecondEntry::Snat {
+        return state.connections.holds(witness);
+    }
+    let holds = state.flows.holds(witness);
+    if holds {
+        on_acl_flow(witness);
+    }
+    holds
 }
 
 /// Whether a cached decision still holds. If so, the packet's bytes are added to its ACL flow.
 #[inline(always)]
 fn confirm_hit(state: &WorkerState, outcome: &Outcome, is_received: bool, bytes: u64) -> bool {
-    if !is_conntrack_unchanged(state, outcome) {
-        return false;
-    }
-    let meter = outcome.second_witness.meter();
-    if meter != Witness::NONE.meter() && outcome.second_entry == SecondEntry::Acl {
-        state.flows.add_bytes(meter, is_received, bytes);
-    }
-    true
+    let add_bytes = |flow: Witness| state.flows.add_bytes(flow.meter(), is_received, bytes);
+    is_conntrack_unchanged(state, outcome, add_bytes)
 }
 
 /// A packet that has missed the cache and passed the slow path.
@@ -219,7 +229,7 @@ fn cache_decision(
     let outcome = Outcome { egress, is_hairpin, mtu, nat_witness, second_witness, second_entry };
     // A packet that has changed its connection's conntrack state is not typical of its flow, so it
     // is not cached.
-    if is_conntrack_unchanged(state, &outcome)
+    if is_conntrack_unchanged(state, &outcome, drop)
         && let Some(cache) = &mut state.cache
         && let Some(new_headers) = parse_mid_connection(packet)
     {
