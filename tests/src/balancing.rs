@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use perf::lab::balanced_lan::{self, BalancedLan, FIRST_MACHINE, Site, VIP};
@@ -102,12 +103,24 @@ pub fn survey(client: &impl Namespace, vip: IpAddr, count: usize) -> BTreeSet<Gr
 /// Sends a datagram, and returns the greeting in a reply of the same length.
 #[track_caller]
 pub fn exchange_datagram(client: &impl Namespace, vip: IpAddr, length: usize) -> Greeting {
-    let socket = client.connect_udp((vip, UDP_PORT).into(), TIMEOUT);
+    let socket = open_new_flow(client, vip);
     let mut bytes = vec![b' '; length];
     socket.send(&bytes).unwrap();
     let received = socket.recv(&mut bytes).map_err(|error| error.kind());
     assert_eq!(received, Ok(length), "a datagram from {} to {vip}", client.path());
     parse_banner(&bytes)
+}
+
+/// A socket whose port no earlier one had. The kernel picks ports at random, and a balancer would
+/// continue the earlier flow, also on a drained backend.
+fn open_new_flow(client: &impl Namespace, vip: IpAddr) -> UdpSocket {
+    static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let socket = client.connect_udp((vip, UDP_PORT).into(), TIMEOUT);
+        if USED_PORTS.lock().unwrap().insert(socket.local_addr().unwrap().port()) {
+            return socket;
+        }
+    }
 }
 
 /// Whether a backend's ICMP error for [`CLOSED_PORT`] reaches the client's socket.
