@@ -86,7 +86,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
-/// Makes the host run `program`, as `packaging/debian/postinst` does.
+/// Makes the host run `program`, as `packaging/hooks.sh` does.
 fn start_or_upgrade(program: &Path) -> Result<(), Failure> {
     setup_pods::repair_link(program)?;
     setup_podman::repair_link(program)?;

@@ -1,5 +1,5 @@
 //! `heddle uninstall`: reverses `heddle setup`, as the removal of the package does
-//! (`packaging/debian/prerm` and `postrm`).
+//! (`packaging/hooks.sh`).
 
 use std::fs;
 use std::io::ErrorKind;
