@@ -89,5 +89,8 @@ mod full {
             published, ipv6_published, jumbo_published, jumbo_af_xdp_refused, bond_published,
             bridge_published, bridge_two_ports, esp_in_udp, offload, overlay_offload,
             ipv6_overlay_offload, service_flows, bpf_programs;
+
+        linux_5_10_virtio(Linux5_10, Virtio, Two):
+            overlay_udp, parent, published, esp_in_udp, bridge_auto;
     }
 }

@@ -83,7 +83,7 @@ impl<'a> Lan<'a> {
         // With `txrehash`, a retransmission gets another outer source port, and so a flow would
         // move away from a queue that is not served.
         self.peer.run(&format!(
-            "echo 0 >/proc/sys/net/core/txrehash
+            "[ ! -e /proc/sys/net/core/txrehash ] || echo 0 >/proc/sys/net/core/txrehash
              ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport {}
              {}",
             self.vxlan_port,

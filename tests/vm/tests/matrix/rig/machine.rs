@@ -9,6 +9,7 @@ pub(crate) struct Machine {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kernel {
+    Linux5_10,
     Linux6_1,
     Linux6_12,
     Newest,
@@ -72,6 +73,7 @@ impl Machine {
 impl Kernel {
     pub(super) fn debian_suite(self) -> &'static str {
         match self {
+            Self::Linux5_10 => "bullseye",
             Self::Linux6_1 => "bookworm",
             Self::Linux6_12 => "trixie",
             Self::Newest => "trixie-backports",
