@@ -160,7 +160,7 @@ impl WorkerState {
     #[inline(always)]
     pub(crate) fn note_snat_read(&self, found: Option<&Found<'_>>) {
         if let Some(cache) = &self.cache {
-            Reads::note(&cache.snat_reads, found);
+            cache.snat_reads.note(found);
         }
     }
 

@@ -4,15 +4,13 @@
 mod compiled;
 mod table;
 
-use std::cell::Cell;
-
 use dataplane::flows::Decision;
 use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::Verdict;
 use dataplane::publish::Generation;
 use dataplane::time::Tick;
 
-use crate::tables::conntrack::Reads;
+use crate::tables::conntrack::ReadsCell;
 use compiled::{V4_WORDS, V6_WORDS};
 use table::{CAPACITY, Table};
 pub(crate) use table::{Context, Outcome, SecondEntry};
@@ -41,7 +39,7 @@ pub struct FlowCache {
     v6: Table<V6_WORDS>,
     epoch: Option<Epoch>,
     /// The lookups of SNAT entries for the current packet.
-    pub(crate) snat_reads: Cell<Reads>,
+    pub(crate) snat_reads: ReadsCell,
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.

@@ -82,6 +82,7 @@ use layout::{
 pub use meter::Meter;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
+pub(crate) use witness::ReadsCell;
 pub use witness::{Reads, Witness};
 
 /// The shared-memory layout of a conntrack table.
