@@ -106,7 +106,8 @@ fn compare_writes_a_report_with_all_available_baselines() {
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
     let mut subjects = subjects_in("small packets");
     subjects.retain(|subject| *subject != "VPP");
-    assert_eq!(subjects, [&pps_subjects[..], &["heddle, bridge"]].concat(), "{report}");
+    let row_baselines = ["heddle, bridge", "nftables DNAT"];
+    assert_eq!(subjects, [&pps_subjects[..], &row_baselines].concat(), "{report}");
     let mut missing = report.unavailable.iter().filter(|row| row.table.contains("small packets"));
     assert!(missing.all(|row| row.subject.starts_with("VPP")), "{report}");
     let heddle_variants = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off"];
