@@ -4,7 +4,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use super::WARM_UP;
 use super::project::{COMPOSE_NETWORK, Driver, Hosts, Project, Route};
 use crate::compare::table::{Reading, Table};
 use crate::compare::tcp::{EIGHT_STREAMS, IPV4_WORKLOADS, SocketWorkload};
@@ -156,7 +155,7 @@ fn measure_sockets(
     let needs_service_flows = workload == SocketWorkload::Connections || row == SERVICE_FLOW_ROW;
     if needs_service_flows && !context.options.quick {
         for (_, pair) in pairs {
-            replicated_connections(pair, &[], WARM_UP, context.cancel)?;
+            super::warm_up(|time| replicated_connections(pair, &[], time, context.cancel))?;
         }
     }
     for index in context.run_order(pairs.len()) {

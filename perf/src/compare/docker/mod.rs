@@ -12,15 +12,17 @@ use super::table::{Reading, Table};
 use super::tcp::SocketWorkload;
 use super::{Comparison, apps};
 use crate::document::{Better, HEDDLE};
-use crate::lab::Result;
-use crate::lab::traffic::tcp::{connections_from, replicated_connections};
+use crate::lab::traffic::tcp::{Connections, connections_from, replicated_connections};
+use crate::lab::{Result, traffic};
 use project::{Driver, Hosts, Project, Stack, has_ipvs, outside_clients};
 use rows::{Load, Row};
 
 const DOCKER: &str = "Docker's driver";
 const DOCKER_WITHOUT_IPVS: &str = "Docker's driver, nftables for IPVS";
-/// heddle offloads a service's new connections only after thousands of them.
-const WARM_UP: Duration = Duration::from_secs(3);
+/// The kernel opens a service's connections once workers have opened 4,096. A warm-up has at least
+/// twice as many, in turns of this length.
+const WARM_UP_CONNECTIONS: u64 = 8192;
+const WARM_UP_TURN: Duration = Duration::from_secs(3);
 
 /// heddle's project and Docker's, each with its name in the report.
 type Subjects<'a> = [(&'static str, &'a Project); 2];
@@ -118,6 +120,14 @@ fn measure_row(
     }
 }
 
+fn warm_up(mut connect: impl FnMut(Duration) -> Result<Connections, traffic::Error>) -> Result<()> {
+    let mut count = 0;
+    while count < WARM_UP_CONNECTIONS {
+        count += connect(WARM_UP_TURN)?.count;
+    }
+    Ok(())
+}
+
 fn measure_sockets(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
@@ -127,7 +137,10 @@ fn measure_sockets(
 ) -> Result<()> {
     if workload == SocketWorkload::Connections && !context.options.quick {
         for (_, project) in subjects {
-            replicated_connections(&project.pair(), project.replicas(), WARM_UP, context.cancel)?;
+            let pair = project.pair();
+            warm_up(|time| {
+                replicated_connections(&pair, project.replicas(), time, context.cancel)
+            })?;
         }
     }
     for index in context.run_order(subjects.len()) {
@@ -152,7 +165,7 @@ fn measure_many_clients(
     };
     if !context.options.quick {
         for index in 0..subjects.len() {
-            connect(index, WARM_UP)?;
+            warm_up(|time| connect(index, time))?;
         }
     }
     let quantity = SocketWorkload::Connections.quantity();
