@@ -6,6 +6,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use base::privileges::missing_capabilities;
 use dataplane::port::{af_packet, tap};
 use netdev::netlink::Netlink;
 use netdev::netlink::conntrack::Conntrack;
@@ -15,7 +16,6 @@ use netdev::netlink::nftables::{
 use netdev::sockopt::{set_receive_buffer, set_send_buffer};
 use netdev::{bpf, netns, xdp};
 use rustix::net::{AddressFamily, SocketType, sockopt};
-use rustix::thread::CapabilitySet;
 
 use crate::{Check, Daemon, Setup};
 
@@ -49,14 +49,6 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let features = features.into_iter().enumerate().map(check_feature);
     let privilege_check = check_privileges(&missing_caps, daemon);
     [privilege_check].into_iter().chain(features).chain(check_ipv6(setup)).collect()
-}
-
-fn missing_capabilities() -> String {
-    let cap_sets = rustix::thread::capabilities(None);
-    let effective = cap_sets.map_or(CapabilitySet::empty(), |sets| sets.effective);
-    let required = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::SYS_ADMIN;
-    let missing = required.difference(effective);
-    missing.iter_names().map(|(name, _)| format!("CAP_{name}")).collect::<Vec<_>>().join(", ")
 }
 
 fn check_privileges(missing: &str, daemon: &Daemon) -> Check {

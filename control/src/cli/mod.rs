@@ -63,6 +63,7 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the commit that `--version` prints after the version.
 pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
+    base::privileges::lift_memlock_limit();
     // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay
     // each pod by 5 ms.
     if env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some() {

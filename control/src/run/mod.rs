@@ -72,6 +72,13 @@ const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// protocol version of the old process in a hot restart.
 /// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
+    let missing = privileges::missing_capabilities();
+    if !missing.is_empty() {
+        tracing::warn!(
+            "heddle lacks {missing}, so its ports may get no devices: run it as root, or grant \
+             that to the container or the service"
+        );
+    }
     privileges::harden_process();
     dataplane::alloc::map_large_allocations();
     // Use a separate control thread: it enters containers' namespaces, which the main thread must

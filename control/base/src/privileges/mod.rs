@@ -79,6 +79,21 @@ pub fn harden_process() {
     }
 }
 
+/// The names of the capabilities that ports on devices need and the calling thread lacks, separated
+/// by commas.
+pub fn missing_capabilities() -> String {
+    let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
+    let required = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::SYS_ADMIN;
+    let missing = required.difference(effective);
+    missing.iter_names().map(|(name, _)| format!("CAP_{name}")).collect::<Vec<_>>().join(", ")
+}
+
+/// Removes `RLIMIT_MEMLOCK`, if the process may. Before Linux 5.11, BPF maps and programs count
+/// against it even with `CAP_IPC_LOCK`. Call it before [`harden_process`].
+pub fn lift_memlock_limit() {
+    let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
+}
+
 /// Restricts the calling thread to a profile. A failure is logged only at debug level, because
 /// [`harden_process`] has already warned of it.
 pub fn confine(profile: SandboxProfile) {

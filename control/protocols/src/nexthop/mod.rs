@@ -9,7 +9,8 @@
 //! `external` resolves external hosts, for endpoint traffic that leaves by the same device.
 //!
 //! heddle's traffic bypasses the kernel and would not keep neighbour entries fresh, so they are
-//! marked `NTF_EXT_MANAGED`.
+//! marked `NTF_EXT_MANAGED`. Before Linux 5.16 that request only refreshes an entry once. It is
+//! repeated at the event for an entry that has become stale, which has the same effect.
 
 mod external;
 mod fib_monitor;
