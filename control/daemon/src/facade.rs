@@ -109,6 +109,12 @@ impl Daemon {
         self.switch_mut().install_negotiated_sas(batches)
     }
 
+    /// Stores the inbound SAs for the next process. Call it before the process ends, when the
+    /// workers are paused.
+    pub fn store_inbound_sas(&self) {
+        self.local.keys.store_inbound_sas(self.switch());
+    }
+
     /// Reports the SAs' traffic counters, which trigger rekeying. Call it every few seconds.
     pub fn report_usage(&self) {
         self.local.keys.report_usage(self.switch());

@@ -2,21 +2,32 @@
 //! reports SA usage for rekeying.
 
 mod busy_peers;
+mod previous_sas;
 
 use std::collections::{BTreeSet, HashMap};
-use std::iter;
 use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{iter, thread};
 
 use config::{Configuration, Direction, Fingerprint, PeerAddress, Transport};
-use keys::{Batch, Identity, KeyingConfig, KeyingSpec, Peer, PeerId, Reachability, Saved, Thread};
+use keys::{
+    Batch, Identity, KeyingConfig, KeyingSpec, Peer, PeerId, Reachability, Saved, Status, Thread,
+};
 use model::Model;
-use switch::Switch;
 use switch::nat_traversal::NegotiatedPath;
 use switch::sa::static_keys::StaticSa;
+use switch::{Switch, SwitchError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::Error;
 use busy_peers::BusyPeers;
+pub(crate) use previous_sas::PreviousSas;
+
+/// How long a restart waits for the keys of a peer that had traffic before, and of any other. An
+/// exchange takes four round trips.
+const BUSY_PEER_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_millis(200);
+const STATUS_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The key exchange thread and the peer set that it was last given.
 pub(crate) struct KeyExchange {
@@ -25,9 +36,12 @@ pub(crate) struct KeyExchange {
     /// The receiver of negotiated SAs; `None` once the event loop has taken it.
     pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
     pub(crate) busy_peers: BusyPeers,
+    pub(crate) previous_sas: PreviousSas,
     /// Whether the thread confirms its SAs itself: see [`negotiate_early`](Self::negotiate_early).
     is_early: bool,
     spec: KeyingConfig,
+    /// The peers of `spec`, the busiest first.
+    peers: Vec<Peer>,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
     saved_state: Saved,
 }
@@ -42,28 +56,84 @@ impl KeyExchange {
     ) -> Result<Self, Error> {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
-        let fingerprint = identity.fingerprint();
-        let sa_batches = Some(sa_batches);
-        let (spec, saved_state) = Default::default();
-        let busy_peers = BusyPeers::load(state_dir);
-        Ok(Self { fingerprint, thread, sa_batches, busy_peers, is_early: false, spec, saved_state })
+        Ok(Self {
+            fingerprint: identity.fingerprint(),
+            thread,
+            sa_batches: Some(sa_batches),
+            busy_peers: BusyPeers::load(state_dir),
+            previous_sas: PreviousSas::default(),
+            is_early: false,
+            spec: KeyingConfig::default(),
+            peers: Vec::new(),
+            saved_state: Saved::default(),
+        })
     }
 
     /// Lets exchanges complete while the control thread is busy with a cold start. No worker may
-    /// receive packets until the SAs from [`take_early_sas`](Self::take_early_sas) are installed.
+    /// receive packets until [`install_early_sas`](Self::install_early_sas) has returned.
     pub(crate) fn negotiate_early(&mut self) {
         self.is_early = true;
         self.thread.skip_confirmations();
     }
 
-    /// Ends [`negotiate_early`](Self::negotiate_early), and returns the SAs that were negotiated
-    /// meanwhile.
-    pub(crate) fn take_early_sas(&mut self) -> Vec<Batch> {
+    /// Ends [`negotiate_early`](Self::negotiate_early), and installs the SAs for the packets that
+    /// have waited: the new ones, and the inbound ones of the previous process.
+    pub(crate) fn install_early_sas(&mut self, switch: &mut Switch) -> Result<(), SwitchError> {
         if !std::mem::take(&mut self.is_early) {
-            return Vec::new();
+            return Ok(());
+        }
+        self.previous_sas.install(&self.peers, switch)?;
+        // Without the store, no packet has waited for this process.
+        if switch.plane.descriptor_store().is_persistent() {
+            self.wait_for_first_exchanges();
         }
         self.thread.require_confirmations();
-        iter::from_fn(|| self.sa_batches.as_mut()?.try_recv().ok()).collect()
+        let batches = iter::from_fn(|| self.sa_batches.as_mut()?.try_recv().ok());
+        switch.install_negotiated_sas(batches.collect())
+    }
+
+    /// Waits until the exchange with each peer has succeeded, failed or timed out.
+    fn wait_for_first_exchanges(&self) {
+        let started = Instant::now();
+        let timeout_of = |peer: &Peer| {
+            let is_busy = self.busy_peers.contains(peer.fingerprint);
+            (peer.id, if is_busy { BUSY_PEER_TIMEOUT } else { PEER_TIMEOUT })
+        };
+        let timeouts: HashMap<_, _> = self.peers.iter().map(timeout_of).collect();
+        let has_time =
+            |peer: &PeerId| timeouts.get(peer).is_some_and(|limit| started.elapsed() < *limit);
+        let mut pending = self.pending_peers();
+        if !pending.is_empty() {
+            tracing::info!(peers = pending.len(), "waiting for keys");
+        }
+        while pending.iter().any(has_time) {
+            thread::sleep(STATUS_INTERVAL);
+            pending = self.pending_peers();
+        }
+        if !pending.is_empty() {
+            tracing::info!(peers = pending.len(), "forwarding without the keys of some peers");
+        }
+    }
+
+    /// The peers whose first exchange is running or due.
+    fn pending_peers(&self) -> Vec<PeerId> {
+        let is_pending = |status: &Status| {
+            let is_due = status.renewal.is_none_or(|delay| delay.is_zero());
+            is_due && status.sending.is_none() && status.failure.is_none()
+        };
+        self.thread.status().into_iter().filter(is_pending).map(|status| status.peer).collect()
+    }
+
+    /// Removes the previous process's inbound SAs once they have expired. Call it once a second.
+    pub(crate) fn expire_previous_sas(&mut self, switch: &mut Switch) -> Result<(), SwitchError> {
+        self.previous_sas.expire(&self.peers, switch)
+    }
+
+    /// Stores the inbound SAs for the next process. The workers must be paused.
+    pub(crate) fn store_inbound_sas(&self, switch: &Switch) {
+        if let Err(error) = self.previous_sas.store_current(&self.peers, switch) {
+            tracing::warn!(%error, "cannot store the inbound SAs: a restart will lose packets");
+        }
     }
 
     pub(crate) fn stop(&mut self) -> Saved {
@@ -93,6 +163,8 @@ impl KeyExchange {
     pub(crate) fn update(&mut self, config: &Configuration, model: &Model, switch: &Switch) {
         let mut spec = keying_spec(config, model, &switch.manual);
         self.busy_peers.move_to_front(&mut spec.peers);
+        self.peers.clone_from(&spec.peers);
+        spec.taken.extend(self.previous_sas.spis());
         let paths = switch.peer_paths();
         let destinations =
             paths.negotiated_paths().values().filter_map(NegotiatedPath::destination);

@@ -2,8 +2,8 @@
 //!
 //! Both pass one readiness gate. Workers receive no packet until everything that this host knows is
 //! in effect: its devices, tables, DNS names, firewall rules and any keys that are ready. Meanwhile
-//! packets wait in the kernel, or the old process forwards them. The gate waits for no other host
-//! or program.
+//! packets wait in the kernel, or the old process forwards them. The gate waits for no other
+//! program, and at most a second for the keys of other hosts.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ use switch::sa::static_keys::StaticSa;
 
 use crate::cluster::ClusterSync;
 use crate::handoff::HandoffState;
-use crate::keys::KeyExchange;
+use crate::keys::{KeyExchange, PreviousSas};
 use crate::reconcile::LocalState;
 use crate::{Daemon, Error};
 
@@ -57,8 +57,7 @@ impl Daemon {
     /// paused.
     fn open_gate(&mut self) -> Result<(), Error> {
         self.cluster.await_records(&mut self.local);
-        let early_sas = self.local.keys.take_early_sas();
-        self.local.switch.install_negotiated_sas(early_sas).map_err(Error::Switch)?;
+        self.local.keys.install_early_sas(&mut self.local.switch).map_err(Error::Switch)?;
         self.local.switch.open_gate().map_err(Error::Switch)
     }
 
@@ -106,6 +105,7 @@ impl Daemon {
         let mut keys = KeyExchange::start(&identity, workers, inherited.keys, &config.host.state)?;
         // In a hot restart, the old process would receive the packets of new SAs.
         if is_cold_start {
+            keys.previous_sas = PreviousSas::claim(switch.plane.descriptor_store());
             keys.negotiate_early();
         }
         let mut cluster =

@@ -9,6 +9,7 @@ use crate::dns::{EMBEDDED_DNS, first_address, query};
 const DNS_DESCRIPTORS: usize = 4;
 /// Two workers, without offload, so that every packet needs the daemon.
 const HOST_SETTINGS: &str = "workers = [0, 1]\noffload = \"off\"\n";
+const ESP_PORT: u16 = 4500;
 const EXITS: [Exit; 2] = [Exit::Killed, Exit::Stopped];
 
 #[test]
@@ -96,6 +97,56 @@ fn a_peers_packets_wait_for_the_next_process() {
     }
 }
 
+#[test]
+fn a_peers_encrypted_packets_wait_for_the_next_process_and_are_accepted_once() {
+    let (mut testbed, _supervisor, program) = start_encrypted();
+    let listener = Listener::open(testbed.host(0).netns()).unwrap();
+    testbed.wait_for_ping([1, 0]);
+    let receiver = SocketAddr::new(testbed.plan().host_address(0), ESP_PORT);
+    let frames = listener.frames().unwrap();
+    let recorded = frames.iter().find_map(|frame| esp_packet_for(receiver, frame)).unwrap();
+    let old_spis = inbound_spis(&testbed);
+
+    testbed.stop(0, Exit::Stopped);
+    testbed.host(1).netns().connect_udp(receiver, TIMEOUT).send(recorded).unwrap();
+    let datagrams = Datagrams::send(&testbed.pair(1, 0, V4));
+    testbed.launch_program(0, &program);
+    datagrams.assert_arrival();
+    wait_for_eq("the replayed packets", &1, || testbed.on(0).drops("replayed"));
+
+    wait_until("the old SAs are removed", || inbound_spis(&testbed).is_disjoint(&old_spis));
+    testbed.wait_for_encryption();
+}
+
+#[test]
+fn packets_for_an_encrypted_peer_wait_for_new_keys() {
+    let (mut testbed, _supervisor, program) = start_encrypted();
+    let log = testbed.directory().join(testbed.host(0).name()).with_extension("log");
+    let peer = testbed.switch(1).pid();
+    for exit in EXITS {
+        testbed.wait_for_ping([0, 1]);
+        testbed.stop(0, exit);
+        let datagrams = Datagrams::send(&testbed.pair(0, 1, V4));
+        let old_length = fs::read_to_string(&log).unwrap().len();
+        let has_logged = |text| fs::read_to_string(&log).unwrap()[old_length..].contains(text);
+        send_signal(peer, Signal::STOP);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_until("it waits for keys", || has_logged("waiting for keys"));
+                send_signal(peer, Signal::CONT);
+            });
+            testbed.launch_program(0, &program);
+        });
+        testbed.wait_for_encryption();
+        // The wait has a limit, which a slow machine can exceed.
+        if has_logged("forwarding without the keys") {
+            println!("{exit:?}: the keys came too late for the waiting datagrams");
+        } else {
+            datagrams.assert_arrival();
+        }
+    }
+}
+
 /// The stored sockets have the underlay's UDP port, which their replacements need.
 #[test]
 fn an_underlay_with_other_settings_replaces_its_stored_sockets() {
@@ -151,6 +202,32 @@ fn the_store_follows_an_upgrade_and_is_emptied_by_a_detach() {
 
 fn plan(kind: Kind) -> Plan {
     Plan::pair("").with_all_ports_as(kind).host(HOST_SETTINGS)
+}
+
+/// Two hosts with an encrypted network. Also returns the first one's service manager, and the
+/// program that starts heddle under it.
+fn start_encrypted() -> (Testbed<Overlay>, Supervisor, PathBuf) {
+    let mut testbed = Testbed::start(overlay_pair(V4, "udp").encrypted());
+    let supervisor = Supervisor::start(testbed.directory(), "first");
+    let program = supervisor.program(&heddle());
+    testbed.stop(0, Exit::Stopped);
+    testbed.launch_program(0, &program);
+    testbed.wait_for_encryption();
+    wait_until("the underlay is stored", || count(&supervisor, "+u") > 0);
+    (testbed, supervisor, program)
+}
+
+fn inbound_spis(testbed: &Testbed<Overlay>) -> BTreeSet<String> {
+    let inbound = testbed.on(0).rows("sas").into_iter().filter(|sa| sa["direction"] == "in");
+    inbound.map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
+}
+
+/// The payload of an IPv4 datagram for `receiver`, unless it is as short as a keepalive.
+fn esp_packet_for(receiver: SocketAddr, frame: &[u8]) -> Option<&[u8]> {
+    let (headers, payload) = frame.split_first_chunk::<42>()?;
+    let address = Ipv4Addr::new(headers[30], headers[31], headers[32], headers[33]);
+    let port = u16::from_be_bytes([headers[36], headers[37]]);
+    (SocketAddr::from((address, port)) == receiver && payload.len() > 1).then_some(payload)
 }
 
 fn count(supervisor: &Supervisor, prefix: &str) -> usize {

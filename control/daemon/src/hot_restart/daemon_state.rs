@@ -36,6 +36,8 @@ impl StateTransfer<'_> {
         // are applied before the export.
         let queued_batches = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
         local.switch.install_negotiated_sas(queued_batches).map_err(Error::Switch)?;
+        // The new process would keep these, since they are in no saved state of the key exchange.
+        local.keys.previous_sas.remove(&mut local.switch).map_err(Error::Switch)?;
         // The new process starts its own cluster thread, and takes over gossip at the commit.
         cluster.state.thread.end_except_gossip();
         local.close_store();

@@ -34,6 +34,11 @@ impl BusyPeers {
         Self { path, ranks, totals: HashMap::new(), sampled_at: Instant::now() }
     }
 
+    /// Whether a peer was busy before this start.
+    pub(super) fn contains(&self, peer: Fingerprint) -> bool {
+        self.ranks.contains_key(&peer)
+    }
+
     /// Puts the peers that were busy before this start first.
     pub(super) fn move_to_front(&self, peers: &mut [Peer]) {
         peers.sort_by_key(|peer| self.ranks.get(&peer.fingerprint).copied().unwrap_or(usize::MAX));

@@ -17,6 +17,7 @@ impl LocalState {
         &mut self,
         cluster: &mut impl ClusterHooks,
     ) -> Result<(), SwitchError> {
+        self.keys.expire_previous_sas(&mut self.switch)?;
         for peer in self.switch.maintain_tunnels()? {
             self.keys.thread.rekey(peer);
         }

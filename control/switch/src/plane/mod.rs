@@ -79,6 +79,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::descriptor_store::DescriptorStore;
 use dataplane::counters::PortCounters;
 use dataplane::publish::Publication;
 use dataplane::time::Nanos;
@@ -176,6 +177,11 @@ impl Plane {
     /// The DNS server.
     pub fn dns_server(&self) -> &DnsServer {
         &self.dns
+    }
+
+    /// The descriptors that outlive the process.
+    pub fn descriptor_store(&self) -> &DescriptorStore {
+        &self.resources.store
     }
 
     /// The resources that socket-backed ports share.

@@ -111,6 +111,11 @@ impl Inbound {
         }
     }
 
+    /// Counts all sequence numbers up to `highest` as received. No worker may be decrypting.
+    pub fn reject_up_to(&self, highest: u64) {
+        self.window.import_state(&[highest]);
+    }
+
     #[inline(always)]
     pub(crate) fn key(&self) -> &Key {
         &self.key
