@@ -1,6 +1,6 @@
 //! Aliases that keep the Rust paths of the first release working. Each names the item's current
 //! path, which new code should use. `tests/released` lists what has to stay.
-#![allow(missing_docs)]
+#![allow(deprecated, missing_docs)]
 
 pub mod agreed {
     #[deprecated]

@@ -99,10 +99,10 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
             "remove one of the two links, bond them, or run STP on the switch",
         )
     });
-    let bridges = doctor::check_bridge_acls(daemon.switch().inventory.model());
+    let bridges = doctor::check_bridge_acls(daemon.switch().inventory.objects());
     let gaps = daemon.switch().confinement_gaps().into_iter();
     let gaps = gaps.map(|gap| Check::new("acl", gap.container).warn(gap.problem, gap.fix));
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let links = model::check::link_warnings(model, &daemon.configuration().sas).into_iter();
     let links = links.map(|link| Check::new(link.kind, link.name).warn(link.problem, link.fix));
     let warnings = ports.chain(underlay).chain(links).chain(loops).chain(bridges).chain(gaps);
@@ -131,7 +131,8 @@ pub(crate) fn daemon_setup(daemon: &Daemon) -> Setup {
     let mut key_failures: HashMap<_, _> =
         key_states.map(|peer| (peer.name, peer.failure)).collect();
     // `setup.peers` was built from the model's peers, so both iterate in the same order.
-    for (peer, model_peer) in setup.peers.iter_mut().zip(switch.inventory.model().peers.values()) {
+    for (peer, model_peer) in setup.peers.iter_mut().zip(switch.inventory.objects().peers.values())
+    {
         let status = show::peers::peer_status(switch, model_peer);
         let member = members.get(&peer.name);
         peer.cluster = member.map(|member| member.address);

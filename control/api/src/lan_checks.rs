@@ -3,11 +3,12 @@
 use config::service::{Forwarding, State};
 use daemon::Daemon;
 use doctor::Check;
-use model::{Model, NoPath, Service};
+use model::NoPath;
+use model::objects::{Model, Service};
 
 /// The services whose failover cannot work, and the external backends that cannot be reached.
 pub(crate) fn services(daemon: &Daemon) -> Vec<Check> {
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let mut checks = Vec::new();
     for service in model.services.values() {
         let name = &service.spec.name;
@@ -21,7 +22,7 @@ pub(crate) fn services(daemon: &Daemon) -> Vec<Check> {
 }
 
 fn missing_lan(model: &Model, service: &Service) -> Option<Check> {
-    let config = model.service_config(&service.spec.name)?;
+    let config = &service.spec;
     let network = model.networks.get(&config.network)?;
     let needs_lan = config.failover.is_some() || config.forwarding == Forwarding::Direct;
     (needs_lan && !model.can_have_lan(network)).then(|| {

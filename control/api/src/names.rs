@@ -27,17 +27,17 @@ impl Api {
 
 /// The names of the networks, and of this host's containers.
 pub(crate) fn local(daemon: &Daemon) -> Labels {
-    with_networks(daemon, Labels::of(daemon.switch().inventory.model()))
+    with_networks(daemon, Labels::of(daemon.switch().inventory.objects()))
 }
 
 /// The names of the networks, and of the containers of all hosts.
 pub(crate) fn all(daemon: &Daemon) -> Labels {
-    with_networks(daemon, Labels::with_remotes(daemon.switch().inventory.model()))
+    with_networks(daemon, Labels::with_remotes(daemon.switch().inventory.objects()))
 }
 
 /// Refuses the name of a container or a Compose service that has several ports on this host.
 pub(crate) fn check_single_port(daemon: &Daemon, name: &str) -> Result<(), ApiResponse> {
-    let ports = local_ports(daemon.switch().inventory.model(), name);
+    let ports = local_ports(daemon.switch().inventory.objects(), name);
     if ports.len() <= 1 {
         return Ok(());
     }
@@ -46,7 +46,7 @@ pub(crate) fn check_single_port(daemon: &Daemon, name: &str) -> Result<(), ApiRe
 }
 
 fn with_networks(daemon: &Daemon, mut labels: Labels) -> Labels {
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let of_containers = model.members().filter_map(|endpoint| {
         Some((&endpoint.spec.network, model.container(&endpoint.spec.name)?.network.as_ref()?))
     });

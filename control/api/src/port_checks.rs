@@ -1,14 +1,15 @@
 //! The checks of ports that `heddle status` and `heddle doctor` share: ports that wait, lack a link
 //! or drop nearly everything, and offload that could not start.
 
-use config::Device::Existing;
+use config::PortDevice::Existing;
 use doctor::{Check, SpoofingEndpoint};
-use model::{Endpoint, Origin};
+use model::Origin;
+use model::objects::Endpoint;
 use pipelines::drops::hints::remedy;
 use pipelines::drops::{SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND};
 use switch::Switch;
 use switch::dropping::Finding;
-use switch::plane::{Device, Owner, Port, Unoffloaded};
+use switch::plane::{Device, Port, PortOwner, Unoffloaded};
 
 use crate::show;
 
@@ -19,9 +20,9 @@ pub(crate) fn all(switch: &Switch) -> impl Iterator<Item = Check> {
 /// The endpoints whose devices do not work. Those in the host's namespace that heddle has not
 /// created are left to [`doctor::check_devices`].
 pub(crate) fn endpoints(switch: &Switch) -> impl Iterator<Item = Check> {
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     switch.ports.iter().filter_map(move |(_, port)| {
-        let Owner::Endpoint(endpoint) = &port.owner else { return None };
+        let PortOwner::Endpoint(endpoint) = port.owner() else { return None };
         let is_host_device = matches!(endpoint.spec.device, Existing { netns: None, .. })
             && model.guest(port.name()).is_none();
         let label = port.label(model);
@@ -46,7 +47,7 @@ fn offload(switch: &Switch) -> impl Iterator<Item = Check> {
             Unoffloaded::Host => "of the host's flows".to_owned(),
             Unoffloaded::Peers => "of tunnels".to_owned(),
             Unoffloaded::NewConnections => "of new connections".to_owned(),
-            Unoffloaded::Port(port) => port.label(switch.inventory.model()),
+            Unoffloaded::Port(port) => port.label(switch.inventory.objects()),
             _ => "of all flows".to_owned(),
         };
         Check::new("offload", subject).warn(
@@ -86,7 +87,7 @@ fn check_endpoint(check: Check, endpoint: &Endpoint, port: &Port) -> Option<Chec
 /// It is a failure only for an endpoint of the configuration file. Elsewhere a container or another
 /// machine can cause it on a healthy host.
 fn check_drops(switch: &Switch, Finding { port, frames, cause, .. }: Finding) -> Option<Check> {
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     let device = switch.ports.port(port);
     let subject = match device {
         Some(device) => Some(device.label(model)).filter(|label| !show::is_internal(label))?,
@@ -101,13 +102,14 @@ fn check_drops(switch: &Switch, Finding { port, frames, cause, .. }: Finding) ->
         cause.sentence.trim_end_matches('.')
     );
     let is_spoofed = matches!(cause.reason, SPOOFED_MAC | SPOOFED_IP | SPOOFED_ARP | SPOOFED_ND);
-    let spoofing = switch.spoofing.findings().find(|found| is_spoofed && found.endpoint.id == port);
+    let spoofing =
+        switch.spoofing.findings().find(|found| is_spoofed && found.endpoint().id == port);
     let fix = match spoofing {
         Some(found) => SpoofingEndpoint::from(found).fix(),
         None => remedy(cause.reason).trim_end_matches('.').to_owned(),
     };
     let is_from_file = device.is_some_and(|device| {
-        matches!(&device.owner, Owner::Endpoint(endpoint) if endpoint.origin == Origin::File)
+        matches!(device.owner(), PortOwner::Endpoint(endpoint) if endpoint.origin == Origin::File)
     });
     let check = Check::new("drops", subject);
     Some(if is_from_file { check.fail(detail, fix) } else { check.warn(detail, fix) })

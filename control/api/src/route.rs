@@ -118,7 +118,7 @@ impl Api {
             (&Method::GET, Target::ServiceNames) => {
                 let daemon = self.daemon.borrow();
                 Ok(ApiResponse::ok(Vec::from_iter(
-                    daemon.switch().inventory.model().services.keys(),
+                    daemon.switch().inventory.objects().services.keys(),
                 )))
             }
             (&Method::POST, Target::Objects(kind)) => self.create(kind, body).await,
@@ -239,7 +239,7 @@ impl<'a> Target<'a> {
 /// networks.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let response = topic_response(daemon, topic, query)?;
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let labels = match (query::param(query, "names").as_deref(), topic) {
         // DNS serves both the endpoint's and the container's name, so its records keep theirs.
         (Some("containers"), Topic::Dns) => return Ok(response),
@@ -258,7 +258,7 @@ fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 
 fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let switch = daemon.switch();
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let limit =
         || query::parse_number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     // Swarm set-up polls the cluster's status, which has no packet counters.

@@ -8,8 +8,8 @@ use config::container::{CNI_PREFIX, PODMAN_PREFIX};
 use daemon::Daemon;
 use diagnostics::containers::Labels;
 use doctor::Check;
-use model::Model;
 use model::access::Member;
+use model::objects::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -101,7 +101,7 @@ pub struct ServiceStatus {
 
 impl Status {
     pub(crate) fn of(daemon: &Daemon) -> Self {
-        let model = daemon.switch().inventory.model();
+        let model = daemon.switch().inventory.objects();
         let names = names::local(daemon);
         let mut networks = show::networks::View::of(daemon).networks;
         networks.retain(|network| !show::is_internal(&network.name));
@@ -138,13 +138,13 @@ impl Status {
                     .fail("does not respond", "run `heddle doctor` here and there"),
             );
         }
-        for (peer, avoidance) in daemon.switch().inventory.model().avoided_peers() {
+        for (peer, avoidance) in daemon.switch().inventory.objects().avoided_peers() {
             if let Some(reason) = show::peers::blocked_tunnels(avoidance) {
                 let check = Check::new("tunnel", &peer.spec.name);
                 self.problems.push(check.fail(reason, "run `heddle doctor` here and there"));
             }
         }
-        for peer in daemon.switch().inventory.model().peers.values() {
+        for peer in daemon.switch().inventory.objects().peers.values() {
             self.problems.extend(address_problem(daemon, peer));
             if let Some(fault) = daemon.switch().tunnel_fault(peer.id) {
                 let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
@@ -183,9 +183,9 @@ impl Status {
 type PublishedPorts = BTreeMap<String, BTreeSet<String>>;
 
 /// Reports a peer whose address is not known, or whose host name no longer resolves.
-fn address_problem(daemon: &Daemon, peer: &model::Peer) -> Option<Check> {
+fn address_problem(daemon: &Daemon, peer: &model::objects::Peer) -> Option<Check> {
     let switch = daemon.switch();
-    let config = switch.inventory.model().dynamic_peers().get(&peer.spec.name)?;
+    let config = peer.is_dynamic().then_some(&peer.spec)?;
     let is_known = switch.peer_paths().address(peer).is_some();
     let check = Check::new("peer", &config.name);
     let PeerAddress::Name(name) = &config.address else {
@@ -219,7 +219,7 @@ fn engines(model: &Model) -> Vec<String> {
 
 fn cards(model: &Model, names: &Labels) -> Vec<CardStatus> {
     let cards = model.members().filter(|endpoint| model.is_card(endpoint));
-    let to_status = |spec: &config::Port| CardStatus {
+    let to_status = |spec: &config::PortConfig| CardStatus {
         name: spec.name.clone(),
         network: names.replace(&spec.network),
         device: spec.device.name().unwrap_or_default().to_owned(),
@@ -237,7 +237,7 @@ fn containers(
     for endpoint in endpoints.filter(|endpoint| !show::is_internal(&endpoint.spec.name)) {
         let policy = model.effective_policy(endpoint);
         containers.push(ContainerStatus {
-            name: Member::local(model, endpoint)
+            name: Member::of_endpoint(model, endpoint)
                 .display_name()
                 .unwrap_or_else(|| endpoint.spec.name.clone()),
             network: names.replace(&endpoint.spec.network),
@@ -252,7 +252,7 @@ fn containers(
 }
 
 fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPorts) {
-    let model = daemon.switch().inventory.model();
+    let model = daemon.switch().inventory.objects();
     let mut services = Vec::new();
     let mut container_ports = PublishedPorts::new();
     for service in model.services.values() {
@@ -274,7 +274,7 @@ fn services(daemon: &Daemon, names: &Labels) -> (Vec<ServiceStatus>, PublishedPo
             continue;
         }
         let ready = backends().filter(|backend| backend.is_serving());
-        let failover = model.service_config(&service.spec.name).and_then(|it| it.failover.as_ref());
+        let failover = service.spec.failover.as_ref();
         services.push(ServiceStatus {
             name: names.replace(&service.spec.name),
             network: names.replace(&service.spec.network),

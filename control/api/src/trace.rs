@@ -53,7 +53,8 @@ impl Api {
         let count = query::param(query_string, "count").map(|count| count.parse()).transpose();
         let remaining_packets =
             count.map_err(|_| ApiResponse::bad_request("count: expected a number"))?;
-        let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
+        let filter =
+            parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.objects());
         let filter = filter.map_err(ApiResponse::bad_request)?;
         let permit = Arc::clone(&self.trace_slot).try_acquire_owned().map_err(|_| {
             ApiResponse::conflict("a trace is already running; only one can run at a time")
@@ -92,7 +93,7 @@ impl Trace {
             }
             if names_read_at.is_none_or(|time| time.elapsed() > NAME_CACHE_TTL) {
                 let daemon = self.daemon.borrow();
-                let model = daemon.switch().inventory.model();
+                let model = daemon.switch().inventory.objects();
                 names = Names::of(model);
                 labels = crate::names::local(&daemon);
                 names_read_at = Some(Instant::now());

@@ -28,6 +28,11 @@ impl<K, V> Default for Map<K, V> {
 }
 
 impl<K, V> Map<K, V> {
+    /// Whether one map is a clone of the other, and neither has been modified since.
+    pub fn is_copy_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.chunks, &other.chunks)
+    }
+
     /// The number of entries.
     pub fn len(&self) -> usize {
         self.len

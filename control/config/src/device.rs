@@ -7,8 +7,9 @@ use derive_more::Display;
 use crate::document::keywords;
 
 /// The device through which a port sends and receives frames.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Device {
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PortDevice {
     /// A TAP device that heddle creates and moves into a namespace.
     Tap {
         /// The destination namespace.
@@ -44,11 +45,35 @@ pub enum Device {
         /// The I/O backend.
         io: Io,
     },
+    /// A guest's rings, which its hypervisor shares through a socket.
+    VhostUser(VhostUser),
     /// In-memory queues, for tests and benchmarks.
     Memory,
     /// A capture file, for `heddle replay`.
     Pcap,
 }
+
+/// The socket of a vhost-user port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VhostUser {
+    /// heddle's role.
+    pub role: VhostUserRole,
+    /// The socket's path.
+    pub socket: PathBuf,
+}
+
+/// Which side of a vhost-user socket heddle is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VhostUserRole {
+    /// heddle listens.
+    Server,
+    /// The hypervisor listens, and heddle connects.
+    Client,
+}
+
+keywords!(VhostUserRole { "server" => Server, "client" => Client });
 
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Display)]
@@ -74,7 +99,7 @@ pub enum Io {
 
 keywords!(Io { "auto" => Auto, "af_xdp" => AfXdp, "af_packet" => AfPacket });
 
-impl Device {
+impl PortDevice {
     /// Whether a container engine moves and configures the device, including its addresses.
     pub fn is_an_engines(&self) -> bool {
         matches!(self, Self::Handover { .. })
@@ -88,8 +113,14 @@ impl Device {
                 Self::Handover { name, io, .. },
                 Self::Handover { name: other_name, io: other_io, .. },
             ) => (name, io) == (other_name, other_io),
+            (Self::VhostUser(_), Self::VhostUser(_)) => true,
             _ => self == other,
         }
+    }
+
+    /// The socket of a vhost-user port.
+    pub fn vhost_user(&self) -> Option<&VhostUser> {
+        if let Self::VhostUser(socket) = self { Some(socket) } else { None }
     }
 
     /// The kernel device's name, if there is a kernel device.
@@ -99,7 +130,7 @@ impl Device {
             | Self::Handover { name, .. }
             | Self::Veth { name, .. }
             | Self::Existing { name, .. } => Some(name),
-            Self::Memory | Self::Pcap => None,
+            Self::VhostUser(_) | Self::Memory | Self::Pcap => None,
         }
     }
 
@@ -108,7 +139,7 @@ impl Device {
         match self {
             Self::Tap { netns, .. } | Self::Veth { netns, .. } => Some(netns),
             Self::Handover { netns, .. } | Self::Existing { netns, .. } => netns.as_ref(),
-            Self::Memory | Self::Pcap => None,
+            Self::VhostUser(_) | Self::Memory | Self::Pcap => None,
         }
     }
 
@@ -117,7 +148,7 @@ impl Device {
         match self {
             Self::Veth { io, .. } | Self::Existing { io, .. } => Some(*io),
             Self::Handover { io, .. } => *io,
-            Self::Tap { .. } | Self::Memory | Self::Pcap => None,
+            Self::Tap { .. } | Self::VhostUser(_) | Self::Memory | Self::Pcap => None,
         }
     }
 }

@@ -58,7 +58,7 @@ mod underlay;
 pub mod units;
 mod validator;
 
-pub use device::{Device, Io, Netns};
+pub use device::{Io, Netns, PortDevice, VhostUser, VhostUserRole};
 pub use document::Path;
 pub use document::report::{Kind, Place, Problem, Report};
 pub use document::values::{is_device, is_name};
@@ -86,9 +86,9 @@ pub use port::limits::{Limits, Rates};
 pub use port::mirror::Mirror;
 pub use port::remote::{REMOTE, Remote};
 pub use port::selectors::{ENDPOINT, Selectors};
-pub use port::vhost_user::{VhostUser, VhostUserRole};
 pub use port::{Address, BadAddress, PortConfig};
 pub use reference::{json_schema, manual_page};
+pub use released::device::Device;
 #[doc(hidden)]
 pub use released::file::Routings;
 pub use released::file::{Config, ConfigFile};

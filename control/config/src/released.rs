@@ -4,6 +4,7 @@
 //! and [`Port`](crate::Port) from literals, so these cannot gain a field. Each converts to and from
 //! its counterpart with all keys, and a new key needs no change here.
 
+pub(crate) mod device;
 pub(crate) mod file;
 pub(crate) mod host;
 pub(crate) mod network;

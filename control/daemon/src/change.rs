@@ -9,7 +9,8 @@ use cluster::ipam::allocator::AllocRequest;
 use config::policy::Policy;
 use config::{Family, NetworkConfig, PortConfig};
 use model::ipam;
-use model::{Model, Origin, Remote, Stored};
+use model::objects::Model;
+use model::{Origin, Remote, Stored};
 use serde_json::Value;
 use switch::plane::Port;
 
@@ -20,17 +21,20 @@ use crate::port_conflicts::check_ports;
 use crate::{Daemon, Error, Kind, backends, kind};
 
 /// Refuses an endpoint or a network that would combine an endpoint's rules with `docker_ports`.
-fn check_bypassed_rules(model: &model::Model, object: &model::Stored) -> Result<(), Error> {
+fn check_bypassed_rules(
+    model: &model::objects::Model,
+    object: &model::Stored,
+) -> Result<(), Error> {
     let find_conflict = || match object {
         model::Stored::Endpoint(body) => {
             let port = PortConfig::from_json(body.clone()).ok()?;
-            model.network_config(&port.network).port_conflict(&port)
+            model.networks.get(&port.network)?.spec.port_conflict(&port)
         }
         model::Stored::Network(body) => {
             let network = NetworkConfig::from_json(body.clone()).ok()?;
-            let mut ports =
-                model.port_configs().values().filter(|port| port.network == network.name);
-            ports.find_map(|port| network.port_conflict(port))
+            let mut endpoints =
+                model.endpoints.values().filter(|it| it.spec.network == network.name);
+            endpoints.find_map(|endpoint| network.port_conflict(&endpoint.spec))
         }
         _ => None,
     };

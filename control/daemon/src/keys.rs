@@ -9,11 +9,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{iter, thread};
 
-use config::{Configuration, Direction, Fingerprint, PeerAddress, Transport};
+use config::{Configuration, Direction, Fingerprint, PeerAddress, PeerConfig, Transport};
 use keys::{
     Batch, Identity, KeyingConfig, KeyingSpec, Peer, PeerId, Reachability, Saved, Status, Thread,
 };
-use model::Model;
+use model::objects::Model;
 use switch::nat_traversal::NegotiatedPath;
 use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
@@ -169,13 +169,13 @@ impl KeyExchange {
         let destinations =
             paths.negotiated_paths().values().filter_map(NegotiatedPath::destination);
         spec.hosts.extend(destinations.map(|destination| destination.ip()));
-        let reachability = |name: &String| match model.dynamic_peers().get(name) {
-            Some(peer) if peer.address == PeerAddress::Any => Reachability::AnyAddress,
-            _ if paths.is_cluster_member(name) => Reachability::Direct,
+        let reachability = |peer: &PeerConfig| match peer.address {
+            PeerAddress::Any => Reachability::AnyAddress,
+            _ if paths.is_cluster_member(&peer.name) => Reachability::Direct,
             _ => Reachability::Unknown,
         };
         let by_port: HashMap<_, _> =
-            model.peers.iter().map(|(name, peer)| (peer.id, reachability(name))).collect();
+            model.peers.values().map(|peer| (peer.id, reachability(&peer.spec))).collect();
         let spec = KeyingConfig::new(spec, |peer| by_port[&peer.id.port]);
         if spec != self.spec {
             self.thread.configure(spec.clone());
@@ -203,7 +203,7 @@ pub(crate) fn keying_spec(
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));
     let peers = peers.filter_map(|peer| {
         let fingerprint = peer.spec.fingerprint?;
-        Some(Peer { id: PeerId::from(&**peer), address: peer.spec.address, fingerprint })
+        Some(Peer { id: PeerId::from(&**peer), address: peer.address, fingerprint })
     });
     let address = model.underlay.as_ref().map(|underlay| underlay.address);
     let inbound_sas = static_sas.iter().filter(|sa| sa.spec.direction == Direction::In);
@@ -215,7 +215,7 @@ pub(crate) fn keying_spec(
         // Without an encrypted network, the thread does not listen.
         address: address.filter(|address| !address.is_unspecified() && !encrypted_ids.is_empty()),
         port: config.encryption.port,
-        hosts: model.peers.values().filter_map(|peer| peer.spec.known_address()).collect(),
+        hosts: model.peers.values().filter_map(|peer| peer.known_address()).collect(),
         peers: peers.collect(),
         policy,
         taken: inbound_sas.map(|sa| sa.spec.spi).collect(),

@@ -6,8 +6,9 @@ use config::{PortConfig, Problem, Selectors, Update};
 use dataplane::ids::{MacAddr, Vni};
 use derive_more::Display;
 use ipnet::IpNet;
+use model::objects::{Change, Model, Network, Service};
 use model::store::Edit;
-use model::{Change, Model, Network, Origin, PlanError, Remote, Service, Stored, ipam};
+use model::{Origin, PlanError, Remote, Stored, ipam};
 use serde_json::{Value, json};
 
 /// The kinds of objects that can be created at run time.
@@ -44,7 +45,8 @@ impl Kind {
         match self {
             Self::Network => model.networks.get(name).map(|network| network_json(model, network)),
             Self::Endpoint => {
-                model.endpoints.get(name).zip(model.port_config(name)).map(|(endpoint, port)| {
+                model.endpoints.get(name).map(|endpoint| {
+                    let port = &endpoint.spec;
                     let guest = model.guest(name);
                     let mut json = guest.map_or(port, |guest| &guest.config).to_json();
                     json["origin"] = json!(endpoint.origin);
@@ -62,7 +64,7 @@ impl Kind {
                 })
             }
             Self::Peer => model.peers.get(name).map(|peer| {
-                let mut json = model.peer_config(peer).to_json();
+                let mut json = peer.spec.to_json();
                 json["origin"] = json!(peer.origin);
                 let networks = model.networks.values();
                 let peer_networks = networks.filter(|network| peer.segments.contains(&network.id));
@@ -71,11 +73,6 @@ impl Kind {
             }),
             Self::Service => model.services.get(name).map(|service| {
                 let mut json = service.spec.to_json();
-                if let Some(config) = model.service_config(name) {
-                    let mut config = config::ServiceConfig::clone(config);
-                    config.spec = Arc::clone(&service.spec);
-                    json = config.to_json();
-                }
                 json["origin"] = json!(service.origin);
                 json["vip"] = json!(service.vips);
                 json["ports"] = service.ports.iter().map(|port| port.to_json()).collect();
@@ -256,7 +253,7 @@ pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
 pub(crate) fn find_remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
     let mut spec = config::Remote::from_json(body.clone()).ok()?;
     let network = model.networks.get(&spec.network)?;
-    let config = model.network_config(&spec.network);
+    let config = &network.spec;
     let remote = model.remotes.get(&(network.id, spec.mac_in(config)))?;
     // It may have migrated.
     if config.peers.contains(&spec.peer) {
@@ -274,7 +271,7 @@ pub(crate) fn remote_json(remote: &Remote) -> Value {
 }
 
 fn network_json(model: &Model, network: &Network) -> Value {
-    let mut json = model.network_config(&network.spec.name).to_json();
+    let mut json = network.spec.to_json();
     json["origin"] = json!(network.origin);
     json["gateway_mac"] = network.gateway_mac.to_string().into();
     json["mtu"] = network.spec.mtu.bytes().into();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::display_names::LogNames;
-use model::Model;
+use model::objects::Model;
 
 use crate::{Daemon, Kind};
 
@@ -48,13 +48,9 @@ impl Daemon {
 }
 
 pub(crate) fn update_log_names(old: &Model, new: &Model) {
-    let endpoints = new.endpoints.changes(&old.endpoints).map(|(name, ..)| name);
-    for generated in
-        endpoints.chain(new.port_configs().changes(old.port_configs()).map(|(name, ..)| name))
-    {
-        let endpoint = new.endpoints.get(generated);
+    for (generated, _, endpoint) in new.endpoints.changes(&old.endpoints) {
         let name = endpoint
-            .and_then(|endpoint| model::access::Member::local(new, endpoint).display_name());
+            .and_then(|endpoint| model::access::Member::of_endpoint(new, endpoint).display_name());
         if LogNames::set(generated, name.as_deref())
             && let Some(container) = new.container(generated)
         {

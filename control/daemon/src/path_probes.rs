@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
-use model::Peer;
+use model::objects::Peer;
 use pipelines::tables::Role;
 use protocols::host_stack::ProbeEvent;
 use protocols::path_probe::{Outcome, Path, PathResult, Probes};
@@ -22,8 +22,8 @@ pub(crate) struct PathProbes {
 
 impl PathProbes {
     pub(crate) fn start(switch: &Switch, is_member: impl Fn(&Peer) -> bool) -> Self {
-        let paths = Path::for_networks(switch.inventory.model(), |_| true, is_member);
-        let peers = paths.iter().map(|path| path.peer.id);
+        let paths = Path::in_networks(switch.inventory.objects(), |_| true, is_member);
+        let peers = paths.iter().map(|path| path.peer().id);
         let rx_baseline = peers.map(|peer| (peer, rx_packets(switch, peer))).collect();
         Self { probes: Probes::new(paths), rx_baseline }
     }
@@ -32,7 +32,7 @@ impl PathProbes {
         let mut frames = Vec::new();
         let is_running = self.probes.tick(|path, frame| {
             let to = Some(path_egress(switch, path)?);
-            frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
+            frames.push(Outgoing { host: path.network().host, to, frame: frame.into() });
             Ok(())
         });
         switch.plane.send_from_host_stack(frames);
@@ -53,7 +53,7 @@ impl PathProbes {
 
 /// The tunnel egress for a path, or the reason why it cannot transmit.
 pub(crate) fn path_egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
-    check_tunnel(switch, Egress { port: path.peer.id, segment: path.network.id })
+    check_tunnel(switch, Egress { port: path.peer().id, segment: path.network().id })
 }
 
 /// Checks that a tunnel has a next hop, and an outbound SA if the network is encrypted.

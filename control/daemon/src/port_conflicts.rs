@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use base::host_listeners;
 use config::service::{Listener, addresses_overlap};
 use dataplane::wire::protocol;
-use model::{Model, Stored};
+use model::Stored;
+use model::objects::Model;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 use crate::Error;

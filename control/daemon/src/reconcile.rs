@@ -21,8 +21,9 @@ use config::{Configuration, Fingerprint, HostConfig, ObjectValidator};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
+use model::objects::{Change, Model};
 use model::store::Store;
-use model::{Change, Desired, GuestStates, Inventory, Model, Skipped, Stored};
+use model::{Desired, GuestStates, Inventory, Skipped, Stored};
 use switch::compile::NextServices;
 use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
@@ -87,7 +88,7 @@ pub(crate) struct LocalState {
 
 impl LocalState {
     pub(crate) fn model(&self) -> &Model {
-        self.switch.inventory.model()
+        self.switch.inventory.objects()
     }
 
     pub(crate) fn config(&self) -> &Configuration {
@@ -124,7 +125,7 @@ impl LocalState {
     }
 
     pub(crate) fn update_key_peers(&mut self) {
-        self.keys.update(&self.file, self.switch.inventory.model(), &self.switch);
+        self.keys.update(&self.file, self.switch.inventory.objects(), &self.switch);
     }
 
     /// Reconciles devices, and replans if the underlay's device, address or MTU has changed. If the
@@ -159,7 +160,7 @@ impl LocalState {
         StaticSa::load_all(file, self.switch.cores().len()).ok()?;
         let next_inventory = self.plan_all(cluster, file, objects.values()).ok()?.plan.next;
         let closed_specs = self.model().services.keys().filter_map(|name| {
-            let spec = next_inventory.model().services.get(name).map(|service| &*service.spec);
+            let spec = next_inventory.objects().services.get(name).map(|service| &**service.spec);
             spec.is_none_or(|spec| self.switch.loses_ports(spec))
                 .then(|| (name.clone(), spec.cloned()))
         });

@@ -2,8 +2,8 @@
 
 use base::systemd::tell_systemd;
 use config::Configuration;
-use model::Change;
 use model::check::unresolved_references;
+use model::objects::Change;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
@@ -98,11 +98,8 @@ fn count_changes(changes: &[Change]) -> Reloaded {
             | Change::PeerChanged { .. }
             | Change::RemoteChanged { .. }
             | Change::ServiceChanged { .. } => counts.changed += 1,
-            Change::UnderlayAdded(_)
-            | Change::UnderlayRemoved(_)
-            | Change::UnderlayChanged { .. } => {}
-            // Uplinks are added and removed with their networks.
-            Change::UplinkAdded(_) | Change::UplinkRemoved(_) | Change::UplinkChanged { .. } => {}
+            // The underlay is not counted, and uplinks are added and removed with their networks.
+            _ => {}
         }
     }
     counts

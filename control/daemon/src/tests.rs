@@ -69,7 +69,7 @@ impl TestDaemon {
     }
 
     fn objects_json(&self) -> Vec<Value> {
-        let model = self.daemon.switch().inventory.model();
+        let model = self.daemon.switch().inventory.objects();
         let inspect = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
         let networks = model.networks.keys().map(|name| inspect(Kind::Network, name));
         let endpoints = model.endpoints.keys().map(|name| inspect(Kind::Endpoint, name));

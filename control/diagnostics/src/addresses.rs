@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::{arp, ethernet, ipv4, ipv6};
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use zerocopy::FromBytes;
 
 /// Fills in the missing source and destination MAC addresses of an IP or ARP frame, as the sending

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use config::{ContainerNames, container};
-use model::Model;
 use model::access::Member;
+use model::objects::Model;
 use serde::{Deserialize, Serialize};
 
 /// A container's attachment to a network: an endpoint that the Docker or CNI plugin has created.
@@ -175,7 +175,7 @@ fn local_attachments(model: &Model) -> impl Iterator<Item = ContainerEndpoint<'_
     model.members().filter_map(|endpoint| {
         ContainerEndpoint::new(
             model,
-            &Member::local(model, endpoint),
+            &Member::of_endpoint(model, endpoint),
             &endpoint.spec.name,
             &endpoint.spec.network,
         )

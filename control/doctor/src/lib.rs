@@ -122,7 +122,7 @@ fn join_all<T: Send + 'static>(
 }
 
 /// A warning for each network whose ACL does not hold between the devices of its named bridge.
-pub fn check_bridge_acls(model: &model::Model) -> impl Iterator<Item = Check> {
+pub fn check_bridge_acls(model: &model::objects::Model) -> impl Iterator<Item = Check> {
     let fix = "attach those devices as ports of kind `guest` or `device` instead";
     model::check::bridge_acl_warnings(model)
         .map(move |(network, warning)| Check::new("acl", network).warn(warning, fix))

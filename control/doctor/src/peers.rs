@@ -63,7 +63,7 @@ async fn probe_paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, 
     // Only cleartext overlays with a configured VNI can be probed: allocated VNIs are in the state
     // store, which is not read here.
     let is_usable = |path: &&Path| {
-        let overlay = path.network.spec.overlay.as_ref();
+        let overlay = path.network().spec.overlay.as_ref();
         overlay.is_some_and(|overlay| !overlay.encrypted && overlay.vni.is_some())
     };
     let paths: Vec<_> = paths.iter().filter(is_usable).cloned().collect();

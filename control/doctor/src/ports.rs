@@ -8,7 +8,7 @@ use base::host_listeners::{Listener, listeners};
 use config::Configuration;
 use dataplane::wire::{esp, protocol};
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::host_network::may_have_backends;

@@ -43,14 +43,14 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     let mut senders = HashMap::new();
     let mut by_address = HashMap::new();
     for path in &paths {
-        senders.insert(path.peer.id, open_sender(local.ip())?);
-        by_address.insert(path.peer.spec.address, (path.peer.id, path.network.id));
+        senders.insert(path.peer().id, open_sender(local.ip())?);
+        by_address.insert(path.peer().address, (path.peer().id, path.network().id));
     }
     let send_probe = |path: &Path, frame: Vec<u8>| {
-        let header = vxlan::Header::new(path.network.vni.ok_or(Outcome::NoRoute)?);
+        let header = vxlan::Header::new(path.network().vni.ok_or(Outcome::NoRoute)?);
         // The socket is connected, so that an ICMP error is reported by the next send.
-        let socket = &senders[&path.peer.id];
-        let address = path.peer.spec.known_address().ok_or(Outcome::NoRoute)?;
+        let socket = &senders[&path.peer().id];
+        let address = path.peer().known_address().ok_or(Outcome::NoRoute)?;
         socket.connect((address, local.port())).map_err(|_| Outcome::NoRoute)?;
         match socket.send(&[header.as_bytes(), &frame].concat()).map_err(|error| error.kind()) {
             Err(ErrorKind::ConnectionRefused) => Err(Outcome::Rejected),

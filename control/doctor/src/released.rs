@@ -1,8 +1,10 @@
 //! Released items that heddle no longer uses. `tests/released` lists what has to stay.
+#![allow(deprecated)]
 
 use cluster::Health;
 use config::{Config, ConfigFile, Host};
-use model::{Model, PlanError};
+use model::PlanError;
+use model::objects::Model;
 use netdev::netlink;
 use switch::Switch;
 
@@ -16,14 +18,14 @@ pub fn assumed_config() -> Config {
 
 #[deprecated = "use `plan_first_start`"]
 #[doc(hidden)]
-pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
-    plan_first_start(&config.into())
+pub fn plan(config: &Config) -> Result<model::Model, Vec<PlanError>> {
+    Ok((&plan_first_start(&config.into())?).into())
 }
 
 #[deprecated = "use `plan_first_start`"]
 #[doc(hidden)]
-pub fn plan_file(file: ConfigFile) -> Result<Model, Vec<PlanError>> {
-    plan_first_start(&(&file).into())
+pub fn plan_file(file: ConfigFile) -> Result<model::Model, Vec<PlanError>> {
+    Ok((&plan_first_start(&(&file).into())?).into())
 }
 
 #[doc(hidden)]

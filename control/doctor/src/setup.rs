@@ -7,7 +7,8 @@ use std::time::Duration;
 use config::{Configuration, Firewall, Io, OUTSIDE, Seed, Transport};
 use hostnet::routes::{self, Candidate, Conflict};
 use ipnet::IpNet;
-use model::{Desired, Inventory, Model, PlanError, Underlay};
+use model::objects::Model;
+use model::{Desired, Inventory, PlanError, Underlay};
 use netdev::netlink::{self, Netlink};
 use netdev::netns::Netns;
 use schemars::JsonSchema;
@@ -127,7 +128,7 @@ impl Setup {
         devices: Vec<Device>,
         is_member: bool,
     ) -> Self {
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let underlay = model.underlay.as_ref().and_then(|underlay| switch.ports.port(underlay.id));
         let has_kernel_vxlan = underlay.is_some_and(switch::plane::Port::has_kernel_vxlan);
         Self::build(config, model, devices, has_kernel_vxlan, is_member)
@@ -143,7 +144,7 @@ impl Setup {
         let endpoints = || model.endpoints.values().map(|endpoint| &endpoint.spec.device);
         let underlay = model.underlay.as_ref();
         let has_host_device = model.endpoints.contains_key(OUTSIDE);
-        let names = model.networks.keys().filter(|name| *name != OUTSIDE);
+        let networks = model.networks.values().filter(|network| network.spec.name != OUTSIDE);
         let to_network = |network: &config::NetworkConfig| Network {
             name: network.name.clone(),
             subnets: network.subnets.iter().map(|subnet| subnet.prefix).collect(),
@@ -174,7 +175,7 @@ impl Setup {
             installs_nat: config.outside.firewall != Firewall::Off,
             adds_allow_rules: config.outside.firewall == Firewall::Auto,
             uses_veth: endpoints().any(|device| {
-                use config::Device::{Handover, Veth};
+                use config::PortDevice::{Handover, Veth};
                 matches!(device, Veth { .. } | Handover { io: Some(_), .. })
             }),
             requires_xdp: underlay.is_some_and(|underlay| underlay.spec.io == Transport::AfXdp)
@@ -182,7 +183,7 @@ impl Setup {
                 || endpoints().any(|device| device.io() == Some(Io::AfXdp)),
             devices,
             ports: ports::required_ports(config, model, vxlan_on_xdp, is_member),
-            networks: names.map(|name| to_network(model.network_config(name))).collect(),
+            networks: networks.map(|network| to_network(&network.spec)).collect(),
             peers: peers_of(config, model),
             seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
         }
@@ -206,7 +207,7 @@ impl Setup {
         ports::find_conflicts(&mut setup.ports, &config.host.netns);
         let host_networks = setup.networks.iter().filter(|network| network.includes_host);
         let candidates: Vec<_> = host_networks.flat_map(Network::route_candidates).collect();
-        let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
+        let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.addresses()).collect();
         let link = config.outside.device_name();
         let prefix = config.outside.device_prefix();
         let is_bridge =
@@ -307,15 +308,20 @@ pub fn plan_first_start(config: &Configuration) -> Result<Model, Vec<PlanError>>
     desired.add_host_links(&config.outside, &mut skipped);
     desired.exclude_ports(base::host_listeners::ports());
     let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
-    Ok(Inventory::default().plan_with_link(&desired, &link, Duration::ZERO)?.next.model().clone())
+    Ok(Inventory::default()
+        .plan_all_with_link(&desired, &link, Duration::ZERO)?
+        .next
+        .objects()
+        .clone())
 }
 
 fn peers_of(config: &Configuration, model: &Model) -> Vec<Peer> {
     let encrypted_networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let encrypted_networks: BTreeSet<_> = encrypted_networks.map(|network| network.id).collect();
     let static_key_peers: HashSet<_> = config.sas.iter().map(|sa| &sa.peer).collect();
-    let to_peer = |peer: &model::Peer| {
-        let config::Peer { name, address, fingerprint, .. } = &peer.spec;
+    let to_peer = |peer: &model::objects::Peer| {
+        let config::PeerConfig { name, fingerprint, .. } = &peer.spec;
+        let address = &peer.address;
         let is_encrypted = !peer.segments.is_disjoint(&encrypted_networks);
         let exchanges_keys = is_encrypted
             && fingerprint.is_some()

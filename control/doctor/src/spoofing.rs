@@ -94,16 +94,16 @@ impl SpoofingEndpoint {
 
 impl From<Finding> for SpoofingEndpoint {
     fn from(finding: Finding) -> Self {
-        let spec = &finding.endpoint.spec;
+        let spec = &finding.endpoint().spec;
         let chooses_its_mac = finding.is_device || finding.is_guest;
         Self {
             name: spec.name.clone(),
             container: finding.container.get().or(spec.aliases.first()).cloned(),
             network: spec.network.clone(),
-            addresses: finding.endpoint.addresses.iter().map(IpNet::addr).collect(),
+            addresses: finding.endpoint().addresses.iter().map(IpNet::addr).collect(),
             packets: finding.packets,
             expected_mac: (chooses_its_mac && finding.has_other_mac)
-                .then(|| finding.endpoint.mac.to_string()),
+                .then(|| finding.endpoint().mac.to_string()),
             is_device: finding.is_device,
             is_lan_port: finding.is_lan_port,
             is_guest: finding.is_guest,

@@ -55,6 +55,7 @@ pub mod identity;
 mod keyring;
 mod message;
 mod path;
+mod released;
 mod secret;
 #[cfg(test)]
 mod testing;
@@ -111,8 +112,8 @@ pub struct PeerId {
     pub generation: PortGeneration,
 }
 
-impl From<&model::Peer> for PeerId {
-    fn from(peer: &model::Peer) -> Self {
+impl From<&model::objects::Peer> for PeerId {
+    fn from(peer: &model::objects::Peer) -> Self {
         Self { port: peer.id, generation: peer.generation }
     }
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use config::service::{Backend, BackendTarget};
 
-use crate::{BackendEligibility, Change, Inventory, Model, Peer, Plan, Service};
+use crate::objects::{Change, Model, Peer, Plan, Service};
+use crate::{BackendEligibility, Inventory};
 
 /// The condition under which a peer's backends get no new connections from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +89,7 @@ impl Model {
 impl Inventory {
     /// Plans a change of the peers whose backends get no new connections; `None` if they are
     /// unchanged.
-    pub fn avoid_peers(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
+    pub fn plan_avoidance(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
         if *self.model.avoided_peers == peers {
             return None;
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use config::service::{Listener, Mode};
 use config::{
-    Config, Configuration, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent,
+    Configuration, Firewall, HostConfig, Io, Kind, Lan, NetworkConfig, OUTSIDE, Outside, Parent,
     ParentKind, Report, Sa, Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
@@ -19,42 +19,41 @@ use dataplane::wire::vlan::Vid;
 use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
-use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
+use crate::objects::{Endpoint, Model};
+#[expect(deprecated, reason = "these paths are released")]
+pub use crate::released::check::{Summary, check, unknown_subjects};
+use crate::{Desired, Inventory, Link, PlanError, Uplink};
 pub use lans::file_warnings;
 pub use links::link_warnings;
 pub use warnings::{
     Warning, bridge_acl_warnings, obsolete_warnings, policy_warnings, rule_warnings, unknown_names,
-    unknown_subjects, unresolved_references,
+    unmatched_subjects, unresolved_references,
 };
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
+#[non_exhaustive]
+pub struct CheckedFile {
     /// The file's name as it was given.
     pub file: String,
     /// The parsed configuration, with defaults.
-    pub config: Config,
+    pub config: Configuration,
     /// The networks and endpoints with the addresses that they would get.
     pub model: Model,
 }
 
-/// Reads the configuration at `path` and plans it for an empty host. The underlay's device is
-/// assumed to have an MTU of 1500.
+/// Plans a file that has been read from `path` for an empty host. The underlay's device is assumed
+/// to have an MTU of 1500.
 ///
 /// # Errors
 ///
-/// All errors in the file, or else all planning errors, such as an exhausted subnet.
-pub fn check(path: &Path) -> Result<Summary, Report> {
-    check_file(&Configuration::load(path)?, path)
-}
-
-/// Like [`check`], for a file that has been read from `path`.
-pub fn check_file(file: &Configuration, path: &Path) -> Result<Summary, Report> {
+/// All planning errors, such as an exhausted subnet.
+pub fn check_file(file: &Configuration, path: &Path) -> Result<CheckedFile, Report> {
     let file_name = path.display().to_string();
     let (mut desired, mut skipped) = Desired::of(file, &[]);
     desired.add_host_links(&file.outside, &mut skipped);
     let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
-    let plan = Inventory::default().plan_with_link(&desired, &link, Duration::ZERO);
+    let plan = Inventory::default().plan_all_with_link(&desired, &link, Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         let (expected, advice) = match errors.first() {
@@ -72,10 +71,10 @@ pub fn check_file(file: &Configuration, path: &Path) -> Result<Summary, Report> 
         };
         Report::whole(&file_name, Kind::Conflict, lines.join("; "), expected, advice)
     })?;
-    Ok(Summary { file: file_name, config: file.into(), model: plan.next.model().clone() })
+    Ok(CheckedFile { file: file_name, config: file.clone(), model: plan.next.objects().clone() })
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for CheckedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, config, model } = self;
         let networks = config.networks.len();
@@ -116,7 +115,7 @@ fn pluralise(count: usize, noun: &str) -> String {
     format!("{count} {noun}{suffix}")
 }
 
-fn write_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
+fn write_host(f: &mut fmt::Formatter<'_>, host: &HostConfig) -> fmt::Result {
     let name = host.name.as_deref().unwrap_or("(the kernel's host name)");
     let workers = match &host.workers {
         Workers::Auto => "auto (chosen from the available cores)".to_owned(),
@@ -178,7 +177,7 @@ fn write_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt:
     }
     for peer in model.peers.values() {
         let count = remote_counts.get(&peer.id).copied().unwrap_or_default();
-        let config::PeerConfig { name, address, .. } = model.peer_config(peer);
+        let config::PeerConfig { name, address, .. } = &peer.spec;
         writeln!(f, "  peer     {name} at {address}, {}", pluralise(count, "remote"))?;
     }
     for Sa { peer, direction, spi, cipher, key_file, .. } in sas {
@@ -227,7 +226,7 @@ fn vlan_ranges(vids: &[Vid]) -> String {
 fn write_network(
     f: &mut fmt::Formatter<'_>,
     model: &Model,
-    network: &crate::Network,
+    network: &crate::objects::Network,
 ) -> fmt::Result {
     let vni = network.vni;
     let network = &network.spec;
@@ -269,7 +268,7 @@ fn write_network(
     writeln!(f, "  learns   up to {limit} MAC addresses per {ports}, ageing time {ageing}")
 }
 
-fn describe_attachment(network: &Network) -> String {
+fn describe_attachment(network: &NetworkConfig) -> String {
     let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();
     };
@@ -292,17 +291,17 @@ fn describe_attachment(network: &Network) -> String {
 
 fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint) -> fmt::Result {
     let spec = &endpoint.spec;
-    write!(f, "  port     {}, {}", spec.name, model.kind_of(endpoint))?;
+    write!(f, "  port     {}, {}", spec.name, spec.kind())?;
     spec.device.name().map_or(Ok(()), |name| write!(f, " {name}"))?;
     spec.device.netns().map_or(Ok(()), |netns| write!(f, " in {netns}"))?;
     let io = spec.device.io().filter(|io| *io != Io::Auto);
     io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
-    if model.is_lan_port(&spec.name) {
+    if spec.lan {
         write!(f, ", to a LAN")?;
     }
     match model.guest(&spec.name).filter(|guest| guest.is_standby) {
         Some(guest) => write!(f, ", standby for mac {}", guest.mac)?,
-        None if model.is_lan_port(&spec.name) && spec.mac.is_none() => {}
+        None if spec.lan && spec.mac.is_none() => {}
         None => write!(f, ", mac {}", endpoint.mac)?,
     }
     for net in &endpoint.addresses {
@@ -312,7 +311,7 @@ fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint
     if !spec.aliases.is_empty() {
         write!(f, ", aliases {}", comma_separated(&spec.aliases))?;
     }
-    if let Some(acl) = model.endpoint_policy(&spec.name).and_then(|policy| policy.rules.as_ref()) {
+    if let Some(acl) = &spec.policy.rules {
         write!(f, ", {}", pluralise(acl.len(), "access rule"))?;
     }
     spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", mirrored to {}", mirror.port))?;
@@ -320,7 +319,7 @@ fn write_endpoint(f: &mut fmt::Formatter<'_>, model: &Model, endpoint: &Endpoint
     writeln!(f, "{}", spec.limits)
 }
 
-fn write_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
+fn write_service(f: &mut fmt::Formatter<'_>, service: &crate::objects::Service) -> fmt::Result {
     let spec = &service.spec;
     let format_port = |port: &Listener| match port.host_ports() {
         Some(published) => format!("{port} published as {published}"),

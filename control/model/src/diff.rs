@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 
-use super::{Endpoint, Model, Network, Peer, Remote, Service, Underlay, Uplink};
+use super::{Remote, Underlay, Uplink};
+use crate::objects::{Endpoint, Model, Network, Peer, Service};
 
 /// One difference between two models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`old` and `new` are the object before and after the change")]
+#[non_exhaustive]
 pub enum Change {
     /// An endpoint is removed, and its port ID is retired.
     EndpointRemoved(Arc<Endpoint>),
@@ -109,8 +111,7 @@ impl Change {
         )
     }
 
-    /// The change of a service that is equal itself, but has other keys or observed state in the
-    /// model.
+    /// The change of a service that is equal itself, but has other observed state in the model.
     pub(crate) fn service_recompiled(service: &Arc<Service>) -> Self {
         Self::ServiceChanged { old: Arc::clone(service), new: Arc::clone(service) }
     }
@@ -151,11 +152,7 @@ impl Model {
             let to_change = |old, new| Change::UplinkChanged { old, new };
             changes.extend(change_between(old, new, Change::UplinkAdded, to_change));
         }
-        for new in new.peers.values() {
-            let old = old.peers.get(&new.spec.name);
-            let to_change = |old, new| Change::PeerChanged { old, new };
-            changes.extend(change_between(old, new, Change::PeerAdded, to_change));
-        }
+        changes.extend(new.peers.values().filter_map(|peer| diff_peer(old, peer)));
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         changes.extend(new.endpoints.values().filter_map(|e| diff_endpoint(old, new, e)));
         let to_change = |old, new| Change::RemoteChanged { old, new };
@@ -167,12 +164,6 @@ impl Model {
         let added = Change::ServiceAdded;
         let removed = Change::ServiceRemoved;
         changes.extend(diff_map(&old.services, &new.services, added, to_change, removed));
-        let reconfigured = new.service_configs.changes(&old.service_configs);
-        let reconfigured = reconfigured.filter(|(_, old, new)| old != new);
-        let services = reconfigured.filter_map(|(name, ..)| {
-            new.services.get(name).filter(|service| old.services.get(name) == Some(service))
-        });
-        changes.extend(services.map(Change::service_recompiled));
         changes
     }
 }
@@ -227,21 +218,28 @@ fn identity_changes(old: &Model, next: &Model) -> Vec<Change> {
         .collect()
 }
 
+/// Another host name for the same address is no change.
+fn diff_peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
+    let Some(old) = old.peers.get(&new.spec.name) else {
+        return Some(Change::PeerAdded(new.clone()));
+    };
+    let mut renamed = Peer::clone(old);
+    renamed.spec.address.clone_from(&new.spec.address);
+    (renamed != **new).then(|| Change::PeerChanged { old: old.clone(), new: new.clone() })
+}
+
 fn diff_endpoint(old: &Model, next: &Model, new: &Arc<Endpoint>) -> Option<Change> {
     let name = &new.spec.name;
-    let has_same_keys =
-        old.port_config(name) == next.port_config(name) && old.guest(name) == next.guest(name);
     match old.endpoints.get(name).filter(|before| before.id == new.id) {
         None => Some(Change::EndpointAdded(new.clone())),
-        Some(before) if before == new && has_same_keys => None,
+        Some(before) if before == new && old.guest(name) == next.guest(name) => None,
         Some(before) => Some(Change::EndpointChanged { old: before.clone(), new: new.clone() }),
     }
 }
 
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {
     let name = &new.spec.name;
-    let forwards_alike = old.network_config(name) == next.network_config(name)
-        && old.has_lan_port(name) == next.has_lan_port(name)
+    let forwards_alike = old.has_lan_port(name) == next.has_lan_port(name)
         && old.learns_guest_addresses(new) == next.learns_guest_addresses(new);
     match old.networks.get(name).filter(|old| old.id == new.id) {
         None => Some(Change::NetworkAdded(new.clone())),

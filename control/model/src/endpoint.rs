@@ -1,5 +1,8 @@
 //! A local endpoint with its allocated port and addresses.
 
+use std::sync::Arc;
+
+use config::{PortConfig, PortDevice};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::fdb::PortGeneration;
@@ -9,6 +12,7 @@ use crate::overlay::MacKey;
 
 /// A local endpoint with its allocated port ID and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Endpoint {
     /// The port ID. It changes only if the endpoint's device or segment does, or if it moves to
     /// another trunk network.
@@ -20,8 +24,8 @@ pub struct Endpoint {
     pub segment: SegmentId,
     /// Where the endpoint is defined.
     pub origin: Origin,
-    /// The keys of version 0.2.0. [`Model::port_config`](crate::Model::port_config) has all.
-    pub spec: config::Port,
+    /// The configuration.
+    pub spec: Arc<PortConfig>,
     /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: Vec<IpNet>,
     /// The MAC address.
@@ -45,7 +49,7 @@ impl Endpoint {
     /// The namespace of its container, if it has one.
     pub fn netns(&self) -> Option<&config::Netns> {
         match &self.spec.device {
-            config::Device::Existing { .. } => None,
+            PortDevice::Existing { .. } => None,
             device => device.netns(),
         }
     }
@@ -53,7 +57,7 @@ impl Endpoint {
     /// The namespace into which a container engine has moved the device.
     pub fn engine_netns(&self) -> Option<&config::Netns> {
         match &self.spec.device {
-            config::Device::Handover { netns, .. } => netns.as_ref(),
+            PortDevice::Handover { netns, .. } => netns.as_ref(),
             _ => None,
         }
     }

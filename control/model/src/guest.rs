@@ -11,7 +11,7 @@ use dataplane::ids::MacAddr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::{Model, Network};
+use crate::objects::{Model, Network};
 
 /// A virtual machine that has a port on this host. Its endpoint has the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,8 @@ use crate::{Model, Network};
 pub struct Guest {
     /// The keys of its port while it is on this host.
     pub config: Arc<PortConfig>,
-    /// The released form of `config`.
+    #[doc(hidden)]
+    #[deprecated = "use `config`"]
     pub spec: config::Guest,
     /// The guest's MAC address. The endpoint has another one while the guest is elsewhere.
     pub mac: MacAddr,
@@ -133,11 +134,5 @@ impl Model {
     /// Whether an endpoint waits for a guest that is elsewhere.
     pub fn is_standby(&self, name: &str) -> bool {
         self.guest(name).is_some_and(|guest| guest.is_standby)
-    }
-
-    /// The key `kind` of an endpoint.
-    pub fn kind_of(&self, endpoint: &crate::Endpoint) -> &'static str {
-        self.port_config(&endpoint.spec.name)
-            .map_or(endpoint.spec.device.kind(), |port| port.kind())
     }
 }

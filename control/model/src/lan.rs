@@ -2,14 +2,14 @@
 //!
 //! A LAN port changes how its whole network forwards, so a change to one takes a full plan.
 
-use config::Device;
+use config::PortDevice;
 
-use crate::{Endpoint, Model, Network};
+use crate::objects::{Endpoint, Model, Network};
 
 impl Model {
     /// Whether the endpoint of this name has `lan = true`.
     pub fn is_lan_port(&self, endpoint: &str) -> bool {
-        self.port_config(endpoint).is_some_and(|port| port.lan)
+        self.endpoints.get(endpoint).is_some_and(|endpoint| endpoint.spec.lan)
     }
 
     /// Whether the network of this name has a LAN port.
@@ -19,7 +19,7 @@ impl Model {
 
     /// Whether an endpoint has `kind = "device"`.
     pub fn is_device_port(&self, endpoint: &Endpoint) -> bool {
-        matches!(endpoint.spec.device, Device::Existing { .. })
+        matches!(endpoint.spec.device, PortDevice::Existing { .. })
             && self.guest(&endpoint.spec.name).is_none()
     }
 
@@ -29,7 +29,7 @@ impl Model {
         let spec = &endpoint.spec;
         let names_a_machine =
             spec.mac.is_some() || !spec.addresses.is_empty() || spec.device.netns().is_some();
-        self.is_lan_port(&spec.name) || self.is_device_port(endpoint) && !names_a_machine
+        spec.lan || self.is_device_port(endpoint) && !names_a_machine
     }
 
     /// Whether a network has only configured MAC addresses, apart from those behind its parent.

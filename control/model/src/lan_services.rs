@@ -13,7 +13,8 @@ use dataplane::ids::MacAddr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{Change, Inventory, Model, Network, Plan, Service};
+use crate::Inventory;
+use crate::objects::{Change, Model, Network, Plan, Service};
 
 /// What this host has observed for its services on LANs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,17 +82,11 @@ pub enum NoPath {
 }
 
 impl Model {
-    /// All keys of a service.
-    pub fn service_config(&self, service: &str) -> Option<&Arc<ServiceConfig>> {
-        self.service_configs.get(service)
-    }
-
     /// The services whose VIPs can move between hosts.
     pub fn failover_services(&self) -> impl Iterator<Item = &Arc<ServiceConfig>> {
         let networks = self.networks.values().filter(|network| network.spec.overlay.is_none());
         let services = networks.flat_map(|network| self.services_of(network.id));
-        let configs = services.filter_map(|service| self.service_config(&service.spec.name));
-        configs.filter(|config| config.failover.is_some())
+        services.map(|service| &service.spec).filter(|config| config.failover.is_some())
     }
 
     /// What this host has observed for its services on LANs.
@@ -106,7 +101,7 @@ impl Model {
 
     /// Whether this host answers for a service's VIPs. Without failover it always does.
     pub fn holds_vips(&self, service: &str) -> bool {
-        self.service_config(service).is_none_or(|config| config.failover.is_none())
+        self.services.get(service).is_none_or(|service| service.spec.failover.is_none())
             || self.lan_state.held_services.contains(service)
     }
 

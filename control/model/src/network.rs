@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use config::NetworkConfig;
 use dataplane::ids::{MacAddr, PortId, SegmentId, Vni};
 use dataplane::wire::vlan::Vid;
 use pipelines::tables::fdb::PortGeneration;
@@ -11,6 +12,7 @@ use crate::Origin;
 
 /// A network with its allocated IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Network {
     /// The segment ID, which is stable while the network keeps its parent and VLAN.
     /// [`SegmentId::NONE`] for a trunk network, whose segments are in `trunk`.
@@ -23,9 +25,8 @@ pub struct Network {
     pub trunk: Option<Arc<Trunk>>,
     /// Where the network is defined.
     pub origin: Origin,
-    /// The keys of version 0.2.0, with the resolved MTU.
-    /// [`Model::network_config`](crate::Model::network_config) has all.
-    pub spec: config::Network,
+    /// The configuration, with the resolved MTU.
+    pub spec: Arc<NetworkConfig>,
     /// The port ID of heddle's own IP stack at the network's gateway address. It changes only with
     /// the segment ID, and is unused if there is no gateway.
     pub host: PortId,

@@ -11,7 +11,8 @@ use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni};
 use ipnet::IpNet;
 use pipelines::tables::fdb::PortGeneration;
 
-use super::{Network, Origin};
+use super::Origin;
+use crate::objects::Network;
 
 /// The observed state of the underlay's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +51,7 @@ pub struct Underlay {
 
 /// The tunnel port of another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Peer {
     /// The port ID, which is tied to the peer's name and survives a change of its address.
     pub id: PortId,
@@ -58,7 +60,10 @@ pub struct Peer {
     /// Where the peer is defined.
     pub origin: Origin,
     /// The peer's configuration.
-    pub spec: config::Peer,
+    pub spec: config::PeerConfig,
+    /// The tunnel address: the configured one, or one of its host name. It is unspecified while it
+    /// is not known.
+    pub address: IpAddr,
     /// The segments in which the peer has endpoints, and whose flooded frames it therefore
     /// receives.
     pub segments: BTreeSet<SegmentId>,
@@ -116,6 +121,23 @@ impl Underlay {
     }
 }
 
+impl Peer {
+    /// Whether it is configured with a host name or without an address.
+    pub fn is_dynamic(&self) -> bool {
+        self.spec.address.ip().is_none()
+    }
+
+    /// The tunnel address, unless it is unspecified.
+    pub fn known_address(&self) -> Option<IpAddr> {
+        Some(self.address).filter(|address| !address.is_unspecified())
+    }
+
+    /// The peer's known underlay addresses.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.known_address().into_iter().chain(self.spec.other)
+    }
+}
+
 impl Remote {
     /// Builds a remote endpoint from its configuration, with the prefix lengths and the default MAC
     /// address that its network gives it.
@@ -130,7 +152,7 @@ impl Remote {
             IpNet::new(address.ip, subnet.prefix.prefix_len()).ok()
         };
         let addresses = spec.addresses.iter().filter_map(with_prefix).collect();
-        let mac = spec.station(&network.spec);
+        let mac = spec.mac_in(&network.spec);
         Self { segment: network.id, peer, origin, spec: Arc::clone(spec), addresses, mac }
     }
 

@@ -4,7 +4,7 @@
 use base::cow_map::Map;
 use config::Selectors;
 
-use crate::Model;
+use crate::objects::Model;
 
 /// Which local endpoint has which selector, for lookups in both directions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -9,17 +9,19 @@ use base::cow_map::Map;
 use config::service::{Backend, BackendTarget, Listener, State};
 use dataplane::ids::SegmentId;
 
-use super::{Model, Origin};
+use super::Origin;
+use crate::objects::Model;
 
 /// A service with its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Service {
     /// The layer 2 segment of the service's network.
     pub segment: SegmentId,
     /// Where the service is defined.
     pub origin: Origin,
-    /// The service's configuration.
-    pub spec: Arc<config::Service>,
+    /// The configuration, with the backends that its aliases and selectors select.
+    pub spec: Arc<config::ServiceConfig>,
     /// The listeners, with allocated published ports filled in.
     pub ports: Vec<Listener>,
     /// Its virtual IP addresses.
@@ -79,19 +81,23 @@ impl Origin {
     }
 }
 
+impl BackendStatus {
+    pub(crate) fn eligibility(&self, backend: &Backend) -> BackendEligibility {
+        match backend.state {
+            _ if self.is_failing => BackendEligibility::Nothing,
+            State::Active => BackendEligibility::All,
+            State::Draining if self.is_drained => BackendEligibility::Rest,
+            State::Draining => BackendEligibility::Old,
+            State::Down => BackendEligibility::Nothing,
+        }
+    }
+}
+
 impl Service {
     /// The backends, each with the connections that it may serve.
     pub fn backends(&self) -> impl Iterator<Item = (&Backend, BackendEligibility)> {
-        self.spec.backends.iter().zip(&self.standings).map(|(backend, status)| {
-            let eligibility = match backend.state {
-                _ if status.is_failing => BackendEligibility::Nothing,
-                State::Active => BackendEligibility::All,
-                State::Draining if status.is_drained => BackendEligibility::Rest,
-                State::Draining => BackendEligibility::Old,
-                State::Down => BackendEligibility::Nothing,
-            };
-            (backend, eligibility)
-        })
+        let statuses = self.spec.backends.iter().zip(&self.standings);
+        statuses.map(|(backend, status)| (backend, status.eligibility(backend)))
     }
 
     /// The service's backends, including removed ones that are still draining.
@@ -109,8 +115,8 @@ impl Service {
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
         // An unchanged service keeps its draining backends. Their timeouts are handled by the
-        // periodic `Inventory::plan_drain_timeouts`.
-        if let Some(old) = old.filter(|old| *old.spec == *spec) {
+        // periodic `Inventory::plan_expired_drains`.
+        if let Some(old) = old.filter(|old| **old.spec == *spec) {
             return old.removed.clone();
         }
         let mut removed: BTreeMap<_, _> = service_drains(drains, &spec.name).collect();
@@ -144,7 +150,7 @@ impl Service {
         failing.map(|(backend, _)| &backend.place).filter(|target| self.is_local(model, target))
     }
 
-    fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
+    pub(crate) fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
         model.address_owner(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
             || model.external_path(self, target).is_some_and(|path| path.is_ok())
     }
@@ -158,8 +164,8 @@ impl Service {
         now: Duration,
     ) -> Vec<BackendStatus> {
         // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic
-        // `Inventory::plan_drain_timeouts`.
-        if let Some(old) = old.filter(|old| *old.spec == *spec) {
+        // `Inventory::plan_expired_drains`.
+        if let Some(old) = old.filter(|old| **old.spec == *spec) {
             return old.standings.clone();
         }
         let backend_status = |backend: &Backend| {

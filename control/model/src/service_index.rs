@@ -7,8 +7,8 @@ use config::service::{Backend, BackendTarget, MAX_BACKENDS};
 use dataplane::ids::SegmentId;
 use ipnet::IpNet;
 
-use crate::service::Service;
-use crate::{Change, Endpoint, Model, Remote};
+use crate::Remote;
+use crate::objects::{Change, Endpoint, Model, Service};
 
 /// The key of the backend index: a segment, and a backend's name or address without its port.
 type BackendKey = (SegmentId, BackendTarget);
@@ -54,8 +54,8 @@ impl Model {
     pub(crate) fn with_selected_backends(
         &self,
         segment: SegmentId,
-        spec: &Arc<config::Service>,
-    ) -> Arc<config::Service> {
+        spec: &Arc<config::ServiceConfig>,
+    ) -> Arc<config::ServiceConfig> {
         let mut alias_matches = BTreeMap::new();
         for backend in &spec.backends {
             for (name, position) in self.with_alias(segment, &backend.place) {
@@ -76,7 +76,9 @@ impl Model {
             alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
         let backends =
             spec.backends.iter().cloned().chain(alias_backends).take(MAX_BACKENDS).collect();
-        Arc::new(config::Service { backends, ..(**spec).clone() })
+        let mut config = config::ServiceConfig::clone(spec);
+        Arc::make_mut(&mut config.spec).backends = backends;
+        Arc::new(config)
     }
 
     fn services_with_backend(

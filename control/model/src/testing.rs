@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use config::Configuration;
 
-use crate::{Desired, Inventory, Link, Plan, PlanError, Stored};
+use crate::objects::Plan;
+use crate::{Desired, Inventory, Link, PlanError, Stored};
 
 pub(crate) const WEB_NETWORK: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
@@ -34,7 +35,7 @@ pub(crate) fn link() -> Link {
 /// Plans the configuration `text` with the underlay device [`link`], at `now` seconds after the
 /// Unix epoch.
 pub(crate) fn try_plan(old: &Inventory, text: &str, now: u64) -> Result<Plan, Vec<PlanError>> {
-    old.plan_with_link(&desired(text, &[]), &link(), secs(now))
+    old.plan_all_with_link(&desired(text, &[]), &link(), secs(now))
 }
 
 pub(crate) fn plan(old: &Inventory, text: &str) -> Plan {
@@ -52,7 +53,7 @@ pub(crate) fn plan_error(old: &Inventory, text: &str) -> PlanError {
 }
 
 /// The variant names of a plan's changes, separated by spaces.
-pub(crate) fn change_kinds(changes: &[crate::Change]) -> String {
+pub(crate) fn change_kinds(changes: &[crate::objects::Change]) -> String {
     let variant_name =
         |change| format!("{change:?}").chars().take_while(char::is_ascii_alphabetic).collect();
     changes.iter().map(variant_name).collect::<Vec<String>>().join(" ")

@@ -1,6 +1,7 @@
 //! Tests of planning: what a plan keeps, changes and rejects.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
 use config::Configuration;
 use dataplane::ids::{PortId, SegmentId};
@@ -11,6 +12,7 @@ use serde_json::json;
 
 use super::*;
 use crate::ipam::{self, Ipam, QUARANTINE};
+use crate::objects::{Change, Model, Plan};
 use crate::testing::{change_kinds, inventory_of, plan, plan_error, port, secs, try_plan};
 
 const BASE: &str = r#"
@@ -32,7 +34,7 @@ address = "10.0.9.2/24"
 "#;
 
 fn addresses(inventory: &Inventory, endpoint: &str) -> Vec<String> {
-    inventory.model().endpoints[endpoint].addresses.iter().map(IpNet::to_string).collect()
+    inventory.objects().endpoints[endpoint].addresses.iter().map(IpNet::to_string).collect()
 }
 
 #[test]
@@ -40,10 +42,10 @@ fn explicit_addresses_are_claimed_before_automatic_allocation() {
     let Plan { next, changes, records, retired, .. } = plan(&Inventory::default(), BASE);
     assert_eq!(addresses(&next, "b"), ["10.0.9.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.0.9.3/24", "fd00:9::2/64"]);
-    let endpoint_a = &next.model().endpoints["a"];
+    let endpoint_a = &next.objects().endpoints["a"];
     assert_eq!((endpoint_a.id, endpoint_a.segment), (PortId(1), SegmentId(1)));
     assert_eq!(endpoint_a.mac.to_string(), "02:42:0a:00:09:03");
-    assert_eq!(next.model().networks["lan"].gateway_mac.to_string(), "02:42:0a:00:09:01");
+    assert_eq!(next.objects().networks["lan"].gateway_mac.to_string(), "02:42:0a:00:09:01");
     assert_eq!((changes.len(), records.len()), (3, 4));
     assert_eq!(retired, Retired::default());
 }
@@ -60,7 +62,7 @@ fn addresses_survive_a_restart() {
     let first_plan = plan(&Inventory::default(), BASE);
     let restored = Inventory::new(Ipam::restore(QUARANTINE, first_plan.records, secs(9)));
     let second_plan = try_plan(&restored, BASE, 9).unwrap();
-    assert_eq!(second_plan.next.model(), first_plan.next.model());
+    assert_eq!(second_plan.next.objects(), first_plan.next.objects());
     assert_eq!(second_plan.records, []);
 }
 
@@ -76,9 +78,9 @@ fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
     let errors = try_plan(&next, &with_c, 69).unwrap_err();
     let [PlanError::Address { source, .. }] = &errors[..] else { panic!("{errors:?}") };
     assert!(matches!(source, ipam::Error::Resting { .. }));
-    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.model().endpoints["c"].id, PortId(3));
+    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.objects().endpoints["c"].id, PortId(3));
     next.release(&retired).unwrap();
-    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.model().endpoints["c"].id, PortId(2));
+    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.objects().endpoints["c"].id, PortId(2));
     assert!(next.release(&retired).is_err());
 }
 
@@ -89,7 +91,7 @@ fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
         BASE.replace("name = \"b\"\nkind = \"memory\"", "name = \"b\"\nkind = \"pcap\"");
     let replan = plan(&inventory, &new_device);
     assert_eq!(replan.retired.ports, [PortId(2)]);
-    assert_eq!(replan.next.model().endpoints["b"].id, PortId(3));
+    assert_eq!(replan.next.objects().endpoints["b"].id, PortId(3));
     assert_eq!(addresses(&replan.next, "b"), addresses(&inventory, "b"));
     assert!(matches!(&replan.changes[..], [Change::EndpointRemoved(_), Change::EndpointAdded(_)]));
 
@@ -128,7 +130,7 @@ fn endpoint_cannot_use_the_gateway_mac_and_default_macs_avoid_explicit_ones() {
     assert!(matches!(error, PlanError::GatewayMac { .. }));
     // Endpoint `b` requests the default MAC address of endpoint `a`, which then gets a hashed one.
     let next = inventory_of(&with_mac("02:42:0a:00:09:03"));
-    assert_eq!(next.model().endpoints["a"].mac.0[0], 0x06);
+    assert_eq!(next.objects().endpoints["a"].mac.0[0], 0x06);
 }
 
 #[test]
@@ -151,10 +153,10 @@ fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     assert_eq!(skipped[0], Skipped::NetworkOwnedByFile("lan".into()));
     assert_eq!(skipped[1], Skipped::EndpointOwnedByFile("a".into()));
     assert!(matches!(&skipped[2], Skipped::Clash { name, .. } if name == "d"));
-    let next = Inventory::default().plan(&desired, secs(0)).unwrap().next;
-    let origin = |name: &str| next.model().endpoints[name].origin;
+    let next = Inventory::default().plan_all(&desired, secs(0)).unwrap().next;
+    let origin = |name: &str| next.objects().endpoints[name].origin;
     assert_eq!((origin("a"), origin("c")), (Origin::File, Origin::Api));
-    assert!(!next.model().endpoints.contains_key("d"));
+    assert!(!next.objects().endpoints.contains_key("d"));
 }
 
 /// A configuration with three networks on one parent: an untagged one, a VLAN, and a trunk that
@@ -202,7 +204,7 @@ kind = "memory"
 #[test]
 fn networks_on_one_parent_device_share_a_segment_per_vlan() {
     let next = inventory_of(PARENT_CONFIG);
-    let model = next.model();
+    let model = next.objects();
     let (uplink, trunk_network) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (untagged, lan10) = (&model.networks["house"], &model.networks["lan10"]);
     assert_eq!((uplink.io, uplink.mtu.bytes()), (config::Io::AfPacket, 9000));
@@ -243,14 +245,14 @@ fn explicit_io_backend_overrides_the_prefer_offload_setting() {
             )
         });
         let next = inventory_of(&tomls.concat());
-        assert_eq!(next.model().uplinks["eth1"].io, expected, "{tomls:?}");
+        assert_eq!(next.objects().uplinks["eth1"].io, expected, "{tomls:?}");
     }
 }
 
 #[test]
 fn uplink_is_updated_and_removed_with_its_networks() {
     let inventory = inventory_of(PARENT_CONFIG);
-    let uplink = Arc::clone(&inventory.model().uplinks["eth1"]);
+    let uplink = Arc::clone(&inventory.objects().uplinks["eth1"]);
     let fewer_vlans = PARENT_CONFIG.replace("trunk = [10, 20]", "trunk = [10]");
     let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans);
     assert!(matches!(
@@ -259,12 +261,12 @@ fn uplink_is_updated_and_removed_with_its_networks() {
             if old.id == new.id && new.trunk.segment(20) == SegmentId::NONE
     ));
     assert_eq!(retired.segments, [uplink.trunk.segment(20)]);
-    assert_eq!(next.model().endpoints["vm"].id, inventory.model().endpoints["vm"].id);
+    assert_eq!(next.objects().endpoints["vm"].id, inventory.objects().endpoints["vm"].id);
 
     // Renaming a VLAN network keeps its segment.
     let renamed = PARENT_CONFIG.replace("\"lan10\"", "\"ten\"");
     let Plan { next, changes, retired, .. } = plan(&inventory, &renamed);
-    assert_eq!(next.model().networks["ten"].id, inventory.model().networks["lan10"].id);
+    assert_eq!(next.objects().networks["ten"].id, inventory.objects().networks["lan10"].id);
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 1));
     assert_eq!(change_kinds(&changes), "NetworkRemoved NetworkAdded EndpointChanged");
 
@@ -277,7 +279,7 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
     let Plan { next, changes, retired, .. } = plan(&inventory, BASE);
-    assert!(next.model().uplinks.is_empty());
+    assert!(next.objects().uplinks.is_empty());
     let removal_count = changes.iter().filter(|change| change.is_removal()).count();
     assert_eq!((removal_count, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
     assert!(retired.ports.contains(&uplink.id));
@@ -287,18 +289,18 @@ fn uplink_is_updated_and_removed_with_its_networks() {
 fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
     let split_config = PARENT_CONFIG.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
     let inventory = inventory_of(&split_config);
-    let untagged = inventory.model().networks["house"].id;
-    let vlan1 = inventory.model().networks["lan10"].id;
+    let untagged = inventory.objects().networks["house"].id;
+    let vlan1 = inventory.objects().networks["lan10"].id;
     assert_ne!(untagged, vlan1);
     let merged_config = PARENT_CONFIG.replace("vlan = 10", "vlan = 11");
     let merge_plan = plan(&inventory, &merged_config);
-    assert_eq!(merge_plan.next.model().networks["house"].id, untagged);
-    assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), untagged);
+    assert_eq!(merge_plan.next.objects().networks["house"].id, untagged);
+    assert_eq!(merge_plan.next.objects().uplinks["eth1"].trunk.segment(1), untagged);
     assert_eq!(merge_plan.retired.segments, [vlan1]);
     // Separating VLAN 1 from the untagged network again gives it a new segment.
     let after_split = plan(&merge_plan.next, &split_config).next;
-    assert_eq!(after_split.model().networks["house"].id, untagged);
-    assert_ne!(after_split.model().networks["lan10"].id, untagged);
+    assert_eq!(after_split.objects().networks["house"].id, untagged);
+    assert_ne!(after_split.objects().networks["lan10"].id, untagged);
 }
 
 /// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
@@ -354,7 +356,7 @@ proptest! {
             now += pause;
             // An explicit address that is in use or quarantined fails the whole plan.
             let Ok(plan) = try_plan(&inventory, &config_text, now) else { continue };
-            let model = plan.next.model();
+            let model = plan.next.objects();
             let live_ports = port_ids(model);
             let owner_count = model.endpoints.len() + model.networks.len() + model.uplinks.len();
             prop_assert_eq!(live_ports.len(), owner_count);
@@ -374,9 +376,9 @@ proptest! {
                     prop_assert_eq!(&lease.unwrap().owner, &endpoint.spec.name);
                 }
             }
-            let removed_ids = &port_ids(inventory.model()) - &live_ports;
+            let removed_ids = &port_ids(inventory.objects()) - &live_ports;
             prop_assert_eq!(&removed_ids, &plan.retired.ports.iter().copied().collect());
-            let removed_ids = &segments(inventory.model()) - &segments(model);
+            let removed_ids = &segments(inventory.objects()) - &segments(model);
             prop_assert_eq!(&removed_ids, &plan.retired.segments.iter().copied().collect());
             for record in plan.records {
                 stored_leases.insert((record.network.clone(), record.address), record);
@@ -401,7 +403,7 @@ fn explicit_address_moves_to_another_endpoint_without_quarantine() {
     let renamed = BASE.replace("name = \"b\"", "name = \"c\"");
     let next = plan(&inventory, &renamed).next;
     assert_eq!(addresses(&next, "c")[0], "10.0.9.2/24");
-    assert!(next.model().endpoints.get("b").is_none());
+    assert!(next.objects().endpoints.get("b").is_none());
 }
 
 #[test]
@@ -414,5 +416,5 @@ fn new_endpoint_cannot_request_the_default_mac_of_an_existing_one() {
     let with_added_port = plan(&inventory, &with_new_port(free_mac)).next;
     // Existing endpoints keep their MAC addresses.
     let next = plan(&with_added_port, &with_new_port(free_mac)).next;
-    assert_eq!(next.model(), with_added_port.model());
+    assert_eq!(next.objects(), with_added_port.objects());
 }

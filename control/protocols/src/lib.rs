@@ -29,6 +29,7 @@ pub mod lan_neighbors;
 pub mod nexthop;
 pub mod path_probe;
 pub mod pmtu;
+mod released;
 pub mod snooping;
 #[cfg(test)]
 mod testing;

@@ -16,7 +16,8 @@ use std::time::Duration;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{arp, ethernet};
-use model::{Model, Network, Peer, Remote};
+use model::Remote;
+use model::objects::{Model, Network, Peer};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
@@ -42,11 +43,16 @@ const MAX_PROBED_REMOTES: usize = 3;
 
 /// The cleartext or the encrypted path to a peer.
 #[derive(Debug, Clone)]
+#[expect(deprecated, reason = "two fields are released")]
 pub struct Path {
-    /// The peer.
-    pub peer: Arc<Peer>,
-    /// The shared network with the largest MTU.
-    pub network: Arc<Network>,
+    #[doc(hidden)]
+    #[deprecated = "use `peer()`"]
+    pub peer: Arc<model::Peer>,
+    #[doc(hidden)]
+    #[deprecated = "use `network()`"]
+    pub network: Arc<model::Network>,
+    to: Arc<Peer>,
+    through: Arc<Network>,
     local_mac: Option<MacAddr>,
     /// The peer's endpoints to which probes are addressed. There is at least one.
     remotes: Vec<Arc<Remote>>,
@@ -106,13 +112,13 @@ impl Path {
     /// The paths that can be probed. A peer accepts frames only in a network in which both hosts
     /// have endpoints, and passes probes to its control plane only if the network has a gateway.
     pub fn all(model: &Model) -> Vec<Self> {
-        Self::for_networks(model, |_| true, |_| false)
+        Self::in_networks(model, |_| true, |_| false)
     }
 
     /// Like [`Path::all`], but only in the selected networks. A cluster member has the same
     /// services as this host, so it can also be probed in a network that has a published port but
     /// no local endpoint.
-    pub fn for_networks(
+    pub fn in_networks(
         model: &Model,
         is_selected: impl Fn(&Network) -> bool,
         is_member: impl Fn(&Peer) -> bool,
@@ -145,10 +151,20 @@ impl Path {
             let (network, local_mac) =
                 candidates.filter(is_usable).max_by_key(|(network, _)| network.spec.mtu)?.clone();
             let remotes = remotes.get(&(peer.id, network.id))?.clone();
-            Some(Self { peer: Arc::clone(peer), network, local_mac, remotes })
+            Some(Self::new(Arc::clone(peer), network, local_mac, remotes))
         };
         let both_paths = |peer| [best_path(peer, false), best_path(peer, true)];
         model.peers.values().flat_map(both_paths).flatten().collect()
+    }
+
+    /// The peer.
+    pub fn peer(&self) -> &Peer {
+        &self.to
+    }
+
+    /// The shared network with the largest MTU.
+    pub fn network(&self) -> &Network {
+        &self.through
     }
 
     /// An endless sequence of unpadded probes, for the peer's endpoints in turn.
@@ -157,8 +173,20 @@ impl Path {
         probes.cycle().map(|probe| probe.frame(SNOOPING_MAC))
     }
 
+    #[expect(deprecated, reason = "two fields are released")]
+    fn new(
+        to: Arc<Peer>,
+        through: Arc<Network>,
+        local_mac: Option<MacAddr>,
+        remotes: Vec<Arc<Remote>>,
+    ) -> Self {
+        let peer = Arc::new(to.as_ref().into());
+        let network = Arc::new(through.as_ref().into());
+        Self { peer, network, to, through, local_mac, remotes }
+    }
+
     fn is_peer_known_to_run_heddle(&self) -> bool {
-        self.peer.spec.fingerprint.is_some()
+        self.to.spec.fingerprint.is_some()
     }
 
     /// Builds an ARP probe for a remote endpoint. Its source is a local endpoint's MAC address,
@@ -187,7 +215,7 @@ impl Probes {
     /// Creates a probe run over these paths. Nothing is sent until the first tick.
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
         let to_entry = |path: Path| {
-            let key = (path.peer.id, path.network.id);
+            let key = (path.peer().id, path.network().id);
             (key, Progress { path, answer_count: 0, sent_short_probe: false, outcome: None })
         };
         Self { paths: paths.into_iter().map(to_entry).collect(), tick_count: 0 }
@@ -226,20 +254,20 @@ impl Probes {
     /// during the run.
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
         let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
-        let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
+        let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer().id).collect();
         let path_result = |Progress { path, answer_count, outcome, .. }: &Progress| {
             let peer_runs_heddle =
-                path.is_peer_known_to_run_heddle() || responders.contains(&path.peer.id);
+                path.is_peer_known_to_run_heddle() || responders.contains(&path.peer().id);
             let outcome = match outcome {
                 Some(outcome) => *outcome,
                 None if *answer_count > 0 => Outcome::ShortOnly,
-                None if peer_runs_heddle || received(path.peer.id) < MIN_FOREIGN_FRAMES => {
+                None if peer_runs_heddle || received(path.peer().id) < MIN_FOREIGN_FRAMES => {
                     Outcome::Lost
                 }
                 None => Outcome::Unconfirmed,
             };
-            let peer = path.peer.spec.name.clone();
-            let network = &path.network.spec;
+            let peer = path.peer().spec.name.clone();
+            let network = &path.network().spec;
             let encrypted = network.is_encrypted();
             let mtu = network.mtu.bytes();
             PathResult { peer, network: network.name.clone(), encrypted, mtu, outcome }
@@ -254,7 +282,7 @@ impl Progress {
         let remote = &path.remotes[round % path.remotes.len()];
         let mut frame = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
         if round < ROUNDS_PER_SIZE || self.answer_count > 0 {
-            frame.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
+            frame.resize(ethernet::HEADER_LEN + usize::from(path.network().spec.mtu.bytes()), 0);
             return vec![frame];
         }
         self.sent_short_probe = true;
@@ -293,7 +321,11 @@ mod tests {
             let mut answers = Vec::new();
             let is_running = probes.tick(|path, frame| {
                 if let Some(Greeting::Hello { to }) = Greeting::of(&frame) {
-                    answers.extend(passes(&frame).then_some((path.peer.id, path.network.id, to)));
+                    answers.extend(passes(&frame).then_some((
+                        path.peer().id,
+                        path.network().id,
+                        to,
+                    )));
                 }
                 Ok(())
             });

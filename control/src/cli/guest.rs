@@ -112,7 +112,7 @@ fn create(client: &Client, body: &Value) -> Result<PortConfig, Failure> {
     let Inspected { guest, waiting } = parse(request.send(client)?)?;
     if let Some(reason) = waiting {
         client.call(Method::DELETE, &path(&guest.name), None)?;
-        let device = if guest.vhost_user.is_some() { "socket" } else { "TAP" };
+        let device = if guest.device.vhost_user().is_some() { "socket" } else { "TAP" };
         return Err(Failure::failed(format!("cannot create the {device}: {reason}")));
     }
     Ok(guest)

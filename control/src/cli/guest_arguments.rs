@@ -19,7 +19,7 @@ pub(super) fn qemu(guest: &PortConfig, mtu: u16) -> String {
     let PortConfig { name, queues, .. } = guest;
     let mac = guest.mac.unwrap_or_default();
     let mut device = format!("-device virtio-net-pci,netdev=net-{name},mac={mac},host_mtu={mtu}");
-    let mut backend = match &guest.vhost_user {
+    let mut backend = match guest.device.vhost_user() {
         None => format!("-netdev tap,id=net-{name},ifname={},script=no,downscript=no", guest.tap()),
         Some(vhost_user) => {
             device += &format!(",rx_queue_size={RING_SIZE},tx_queue_size={RING_SIZE}");
@@ -46,7 +46,7 @@ pub(super) fn libvirt(guest: &PortConfig) -> String {
     if guest.queues > 1 {
         driver += &format!(" queues='{}'", guest.queues);
     }
-    let (kind, backend) = match &guest.vhost_user {
+    let (kind, backend) = match guest.device.vhost_user() {
         None => ("ethernet", format!("<target dev='{}' managed='no'/>", guest.tap())),
         Some(vhost_user) => {
             driver += &format!(" rx_queue_size='{RING_SIZE}' tx_queue_size='{RING_SIZE}'");
@@ -75,7 +75,7 @@ pub(super) fn libvirt(guest: &PortConfig) -> String {
 /// The EAL's arguments; `None` for a guest with a TAP. Without `--single-file-segments`, each huge
 /// page would be one of the protocol's eight regions.
 pub(super) fn dpdk(guest: &PortConfig) -> Option<String> {
-    let vhost_user = guest.vhost_user.as_ref()?;
+    let vhost_user = guest.device.vhost_user()?;
     let PortConfig { name, queues, .. } = guest;
     let path = vhost_user.socket.display();
     let mac = guest.mac.unwrap_or_default();

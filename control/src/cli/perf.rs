@@ -302,9 +302,9 @@ fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let (mut desired, mut skipped) = Desired::of(&config, &[]);
     desired.add_host_links(&config.outside, &mut skipped);
     let underlay = Link { mtu: Mtu::new(9000), ..Link::unseen() };
-    let plan = Inventory::default().plan_with_link(&desired, &underlay, Duration::ZERO);
+    let plan = Inventory::default().plan_all_with_link(&desired, &underlay, Duration::ZERO);
     let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
-    let model = plan.next.model();
+    let model = plan.next.objects();
     let mut peer_paths = PeerPaths::default();
     switch::host_network::predict_setup(model, &mut peer_paths);
     Ok(switch::compile::compile_all(model, &peer_paths, seed))

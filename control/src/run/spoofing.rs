@@ -20,7 +20,7 @@ pub(super) fn log_spoofing(daemon: &mut Daemon) {
             None => HashMap::new(),
         };
         for finding in endpoints {
-            if let Some(name) = names.remove(&finding.endpoint.spec.name) {
+            if let Some(name) = names.remove(&finding.endpoint().spec.name) {
                 finding.container.get_or_init(|| name);
             }
             let endpoint = SpoofingEndpoint::from(finding);

@@ -11,7 +11,7 @@ use dataplane::ids::{MacAddr, PortId, Spi};
 use dataplane::wire::esp;
 use ipnet::IpNet;
 use keys::{Command, KeyMaterial, Path, PeerId, Sa, Usage};
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use protocols::nexthop::{Hop, PeerRoute};
@@ -270,9 +270,9 @@ impl PeerPaths {
     }
 
     /// The address that a peer's packets are sent to; `None` while it is not known.
-    pub fn address(&self, peer: &model::Peer) -> Option<IpAddr> {
+    pub fn address(&self, peer: &model::objects::Peer) -> Option<IpAddr> {
         let destination = self.negotiated_path(peer.id).and_then(NegotiatedPath::destination);
-        destination.map(|destination| destination.ip()).or(peer.spec.known_address())
+        destination.map(|destination| destination.ip()).or(peer.known_address())
     }
 
     /// Whether a peer is a member of this host's cluster.

@@ -7,7 +7,7 @@ use std::time::Instant;
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use model::{Change, Endpoint, Model, Plan};
+use model::objects::{Change, Endpoint, Model, Plan};
 
 use crate::host_network::{affects_host, publishes_locally};
 use crate::plane::{Plane, Ports};
@@ -17,46 +17,46 @@ impl Switch {
     /// Applies a plan whose records have been stored. Removed objects leave the tables before their
     /// devices are deleted. Deletions precede creations, which may reuse a name. New devices are
     /// open before the tables refer to them. Unaffected ports lose no packets.
-    pub fn apply_plan(&mut self, plan: Plan) -> Result<(), SwitchError> {
+    pub fn execute_plan(&mut self, plan: Plan) -> Result<(), SwitchError> {
         self.change_signal.notify_one();
         let Plan { next, changes, retired, .. } = plan;
-        let mut services = backends::affected_services(&changes, next.model());
+        let mut services = backends::affected_services(&changes, next.objects());
         if changes.iter().any(Change::concerns_remote) {
             services.extend(self.health.services_with_remote_failures());
         }
-        let has_new_fences = self.plane.fences.follow(&changes, next.model(), Instant::now());
+        let has_new_fences = self.plane.fences.follow(&changes, next.objects(), Instant::now());
         if has_new_fences && changes.is_empty() {
             self.plane.publish((*self.plane.tables()).clone())?;
         }
         let all_changes = changes.clone();
         let is_first_plan = !std::mem::replace(&mut self.has_applied_plan, true);
-        let prepared_access = self.prepare_access(&changes, next.model());
+        let prepared_access = self.prepare_access(&changes, next.objects());
         if is_first_plan {
             // Queries are waiting already, and the DNS thread can open its listeners while this
             // thread opens the devices.
-            self.plane.dns_server().follow(changes.clone(), next.model());
+            self.plane.dns_server().update(changes.clone(), next.objects());
         }
         let affects_ports = affects_ports(&changes);
-        let affects_host = affects_host(&changes, next.model())
-            || changes_client_nat(self.inventory.model(), next.model());
-        self.host_updater().begin_change(&changes, next.model());
+        let affects_host = affects_host(&changes, next.objects())
+            || changes_client_nat(self.inventory.objects(), next.objects());
+        self.host_updater().begin_change(&changes, next.objects());
         let (removals, additions): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(Change::is_removal);
-        self.apply_removals(&removals, next.model())?;
-        self.forget_removed_endpoints(&removals, next.model());
-        self.isolation.follow(&all_changes, next.model());
+        self.apply_removals(&removals, next.objects())?;
+        self.forget_removed_endpoints(&removals, next.objects());
+        self.isolation.follow(&all_changes, next.objects());
         self.update_isolation();
         if affects_ports || all_changes.is_empty() {
-            self.parents.apply(next.model(), &self.plane, &self.ports, false);
+            self.parents.apply(next.objects(), &self.plane, &self.ports, false);
         }
         if affects_ports {
-            self.plane.prepare_tunnels(&mut self.ports, next.model())?;
+            self.plane.prepare_tunnels(&mut self.ports, next.objects())?;
         }
-        self.reply_routes.follow(&all_changes, next.model());
-        self.reply_routes.install(&self.alias_prefix, next.model());
-        self.apply_additions(&additions, next.model())?;
+        self.reply_routes.follow(&all_changes, next.objects());
+        self.reply_routes.install(&self.alias_prefix, next.objects());
+        self.apply_additions(&additions, next.objects())?;
         if additions.iter().any(Change::affects_host_port) {
-            self.parents.apply(next.model(), &self.plane, &self.ports, true);
+            self.parents.apply(next.objects(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
         if affects_ports {
@@ -71,13 +71,13 @@ impl Switch {
         if affects_host {
             self.host_updater().apply();
         }
-        self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
+        self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.objects())?;
         if affects_ports && is_gate_open {
             self.ports.store_queues(&self.plane);
             self.ports.restore_unused_devices(&self.plane);
         }
         if !is_first_plan {
-            self.plane.dns_server().follow(all_changes, self.inventory.model());
+            self.plane.dns_server().update(all_changes, self.inventory.objects());
         } else if is_gate_open {
             self.plane.dns_server().wait_for_listeners();
         }
@@ -94,7 +94,7 @@ impl Switch {
     }
 
     pub(crate) fn apply_plan_if_any(&mut self, plan: Option<Plan>) -> Result<(), SwitchError> {
-        plan.map_or(Ok(()), |plan| self.apply_plan(plan))
+        plan.map_or(Ok(()), |plan| self.execute_plan(plan))
     }
 
     fn apply_removals(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
@@ -104,7 +104,8 @@ impl Switch {
         if affects_ports(changes) {
             self.plane.host_stack.flush();
         }
-        let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
+        let tables =
+            compile::apply_changes(&self.plane.tables(), changes, model, &self.peers.paths);
         self.update_snooped_networks(model);
         let tables = compile::listen(&tables, &self.snooper.news());
         self.host_updater().flush_reassigned(&[]);
@@ -114,7 +115,7 @@ impl Switch {
         for change in changes {
             match change {
                 Change::EndpointRemoved(endpoint) => self.ports.detach(&self.plane, endpoint.id)?,
-                Change::NetworkRemoved(network) => self.plane.detach_host_stack(network)?,
+                Change::NetworkRemoved(network) => self.plane.detach_gateway(network)?,
                 Change::UplinkRemoved(uplink) => self.ports.detach(&self.plane, uplink.id)?,
                 Change::PeerRemoved(peer) => {
                     self.plane.detach_tunnel(peer.id)?;
@@ -151,7 +152,8 @@ impl Switch {
         let rerouted = self.peers.next_hops.resolve(&self.ports, model, &mut self.peers.paths);
         let changed_peers =
             rerouted.union(self.peers.paths.install_static_sas(model, &self.manual, since_epoch()));
-        let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
+        let tables =
+            compile::apply_changes(&self.plane.tables(), changes, model, &self.peers.paths);
         self.plane.publish(compile::reroute(&tables, &changed_peers, model, &self.peers.paths))?;
         if !affects_ports(changes) {
             return Ok(());
@@ -179,14 +181,14 @@ impl Switch {
                 // guest's first frames.
                 let name = &new.spec.name;
                 let loses_lan =
-                    self.inventory.model().is_lan_port(name) && !model.is_lan_port(name);
+                    self.inventory.objects().is_lan_port(name) && !model.is_lan_port(name);
                 if old.mac != new.mac && model.is_standby(name) || loses_lan {
                     self.plane.mac_table.schedule_flush(new.id);
                 }
             }
-            Change::NetworkAdded(network) => self.plane.attach_host_stack(network)?,
+            Change::NetworkAdded(network) => self.plane.attach_gateway(network)?,
             Change::NetworkChanged { new, .. } => {
-                self.plane.update_host_stack(new);
+                self.plane.update_gateway(new);
                 let name = &new.spec.name;
                 for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
                     if self.ports.port(endpoint.id).is_some() {
@@ -222,18 +224,7 @@ impl Switch {
                     self.plane.attach_tunnel(peer.id, underlay.id)?;
                 }
             }
-            Change::EndpointRemoved(_)
-            | Change::NetworkRemoved(_)
-            | Change::UplinkRemoved(_)
-            | Change::UnderlayRemoved(_)
-            | Change::PeerRemoved(_)
-            | Change::PeerChanged { .. }
-            | Change::RemoteAdded(_)
-            | Change::RemoteChanged { .. }
-            | Change::RemoteRemoved(_)
-            | Change::ServiceAdded(_)
-            | Change::ServiceChanged { .. }
-            | Change::ServiceRemoved(_) => {}
+            _ => {}
         }
         Ok(())
     }

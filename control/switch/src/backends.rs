@@ -8,7 +8,8 @@ use config::Check;
 use config::service::{BackendTarget, State};
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
-use model::{Change, Inventory, Model, Plan, Service};
+use model::Inventory;
+use model::objects::{Change, Model, Plan, Service};
 use protocols::health::{CheckPaths, CheckResult, CheckResults, Target};
 use protocols::host_stack::HealthWatch;
 use tokio::sync::Notify;
@@ -59,7 +60,7 @@ impl Switch {
 
     /// The failing backends, as pairs of service and backend names.
     pub fn failing(&self) -> BTreeSet<(String, String)> {
-        let services = self.inventory.model().services.values();
+        let services = self.inventory.objects().services.values();
         let failures = services.flat_map(|service| {
             let backends = service.spec.backends.iter().zip(&service.standings);
             let failures = backends.filter(|(_, status)| status.is_failing);
@@ -78,7 +79,7 @@ impl Switch {
         let is_failing = |service: &str, backend: &BackendTarget| {
             failing.contains(&(service.to_owned(), backend.to_string())).then_some(true)
         };
-        let plan = self.inventory.plan_backend_health(&services, is_failing);
+        let plan = self.inventory.plan_health(&services, is_failing);
         self.apply_plan_if_any(plan)
     }
 
@@ -114,7 +115,7 @@ impl BackendHealth {
     ) -> Option<Plan> {
         let mut checked_backends: BTreeMap<&String, BTreeSet<BackendTarget>> = BTreeMap::new();
         for name in services {
-            let model = inventory.model();
+            let model = inventory.objects();
             let service = model.services.get(name).filter(|service| service.spec.health.is_some());
             let port =
                 service.and_then(|service| Some(model.networks.get(&service.spec.network)?.host));
@@ -143,9 +144,9 @@ impl BackendHealth {
         let is_failing = |service: &str, backend: &BackendTarget| {
             let is_checked = is_checked(&service.to_owned(), backend);
             (!is_checked && !self.closed.contains(service))
-                .then(|| self.has_remote_failure(inventory.model(), service, backend))
+                .then(|| self.has_remote_failure(inventory.objects(), service, backend))
         };
-        inventory.plan_backend_health(services, is_failing)
+        inventory.plan_health(services, is_failing)
     }
 
     fn latest_result(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
@@ -155,7 +156,7 @@ impl BackendHealth {
     /// Records and logs new check results. Returns a plan if they change the status of a backend.
     fn take_results(&mut self, inventory: &Inventory) -> Option<Plan> {
         let updates = self.results.take();
-        let model = inventory.model();
+        let model = inventory.objects();
         let is_checked = |(name, backend): &(String, BackendTarget)| {
             let mut targets =
                 model.services.get(name).into_iter().flat_map(|service| targets(model, service));
@@ -177,7 +178,7 @@ impl BackendHealth {
             updates.get(&(service.to_owned(), backend.clone())).map(|result| !result.is_up)
         };
         let services = updates.keys().map(|(service, _)| service.clone()).collect();
-        let plan = inventory.plan_backend_health(&services, is_failing);
+        let plan = inventory.plan_health(&services, is_failing);
         self.latest_results.extend(updates);
         plan
     }

@@ -21,7 +21,8 @@ use std::sync::Arc;
 use config::units::Interval;
 use config::{OUTSIDE, UnknownNeighbor};
 use dataplane::ids::{PortId, SegmentId};
-use model::{Change, Endpoint, Model, Network, Uplink};
+use model::Uplink;
+use model::objects::{Change, Endpoint, Model, Network};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
@@ -31,6 +32,8 @@ use pipelines::tables::{
 use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
 
 use crate::adjacency::{PeerPaths, Rerouted};
+#[expect(deprecated, reason = "this path is released")]
+pub use crate::released::objects::apply;
 
 pub use egress_nat::update_direct_egress;
 pub(crate) use features::mark_links;
@@ -77,7 +80,12 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
 }
 
 /// Returns `tables` with `changes` applied. `model` is the state after those changes.
-pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPaths) -> Tables {
+pub fn apply_changes(
+    tables: &Tables,
+    changes: &[Change],
+    model: &Model,
+    paths: &PeerPaths,
+) -> Tables {
     let mut tables = tables.clone();
     for change in changes {
         match change {
@@ -114,8 +122,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
             }
             Change::RemoteRemoved(remote) => overlay::remove_remote(&mut tables, model, remote),
             // Services are compiled below, after their backends.
-            Change::ServiceAdded(_) | Change::ServiceChanged { .. } | Change::ServiceRemoved(_) => {
-            }
+            _ => {}
         }
     }
     services::apply(&mut tables, changes, model, paths);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use config::Balance;
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
-use model::{Model, Service};
+use model::objects::{Model, Service};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{self, Connection};
 

@@ -11,10 +11,10 @@ use dataplane::counters::PortCounters;
 use dataplane::drops::{self as engine, Explanation, Reason};
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
-use model::Model;
+use model::objects::Model;
 use pipelines::drops::{self, explanations};
 
-use crate::plane::{Owner, Plane, Ports, sum};
+use crate::plane::{Plane, PortOwner, Ports, sum};
 
 /// What a dropped frame adds to the bucket, which drains by one per second. So router solicitations
 /// never fill it: they are at least four seconds apart (RFC 4861, section 10).
@@ -110,7 +110,7 @@ impl Dropping {
         let elapsed_secs = self.last_sample.replace(now).map_or(0, |last| last.age(now));
         let devices = ports
             .iter()
-            .map(|(id, port)| (*id, &port.counters, matches!(port.owner, Owner::Uplink(_))));
+            .map(|(id, port)| (*id, &port.counters, matches!(port.owner(), PortOwner::Uplink(_))));
         let peers = model.peers.values();
         let tunnels =
             peers.filter_map(|peer| Some((peer.id, plane.tunnel_counters(peer.id)?, false)));

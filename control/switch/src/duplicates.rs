@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::time::Tick;
 use derive_more::Display;
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::duplicates::{DuplicateLog, DuplicateRecord, Outcome};
 use pipelines::tables::fdb::Key;
 

@@ -51,7 +51,7 @@ impl Switch {
     pub fn set_incomplete_networks(&mut self, vnis: BTreeSet<u32>) -> Result<(), SwitchError> {
         self.plane.dns_server().set_incomplete_networks(vnis.clone());
         let has_new_fences =
-            vnis.is_empty() && self.plane.fences.end_recovery(self.inventory.model());
+            vnis.is_empty() && self.plane.fences.end_recovery(self.inventory.objects());
         if self.peers.paths.incomplete_vnis == vnis && !has_new_fences {
             return Ok(());
         }
@@ -61,14 +61,14 @@ impl Switch {
         });
         self.peers.paths.incomplete_vnis = vnis;
         let mut tables = (*self.plane.tables()).clone();
-        compile::mark_incomplete(&mut tables, self.inventory.model(), &self.peers.paths);
+        compile::mark_incomplete(&mut tables, self.inventory.objects(), &self.peers.paths);
         Ok(self.plane.publish(tables)?)
     }
 
     /// Recovers the connections to services in the networks that `is_selected` accepts by their
     /// VNIs.
     fn recover_service_connections(&mut self, is_selected: impl Fn(Option<u32>) -> bool) {
-        for network in self.inventory.model().networks.values() {
+        for network in self.inventory.objects().networks.values() {
             if is_selected(network.vni.map(|vni| vni.to_u32())) {
                 self.plane.recover_service_connections(&self.ports, network.id);
             }

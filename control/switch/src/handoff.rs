@@ -57,7 +57,7 @@ impl Switch {
     /// Adds the old process's counters to those of the ports.
     pub fn import_counters(&mut self, counted: &SavedCounters) {
         saved_counters::restore(&mut self.plane, &mut self.ports, counted);
-        self.dropping.skip_counted(&self.plane, &self.ports, self.inventory.model());
+        self.dropping.skip_counted(&self.plane, &self.ports, self.inventory.objects());
     }
 
     /// Takes over the offloaded flows once the old process no longer maintains them, and revokes
@@ -69,7 +69,7 @@ impl Switch {
     /// Completes a hot restart after the old process has exited.
     pub fn complete_hot_restart(&mut self) -> Result<(), SwitchError> {
         self.ports.complete_hot_restart(&mut self.plane)?;
-        self.parents.apply(self.inventory.model(), &self.plane, &self.ports, true);
+        self.parents.apply(self.inventory.objects(), &self.plane, &self.ports, true);
         self.update_isolation();
         self.plane.update_offload_ports(&mut self.ports, false)?;
         self.ports.open();

@@ -2,7 +2,8 @@
 
 use config::service::BackendTarget;
 use derive_more::Display;
-use model::{BackendStatus, Service};
+use model::BackendStatus;
+use model::objects::Service;
 use protocols::health::CheckResult;
 use serde::{Deserialize, Serialize};
 
@@ -21,14 +22,14 @@ pub struct Health {
 impl Switch {
     /// The result of this host's check of a backend, or else the failure that the backend's own
     /// host reports. Hosts report failures only, so this is `None` for a healthy remote backend.
-    pub fn backend_health(
+    pub fn health_of(
         &self,
         service: &Service,
         backend: &BackendTarget,
         status: BackendStatus,
     ) -> Option<Health> {
         self.check_result(&service.spec.name, backend).map(Health::from).or_else(|| {
-            let host = self.inventory.model().host(service.segment, backend);
+            let host = self.inventory.objects().host(service.segment, backend);
             let host = host.filter(|_| status.is_failing)?;
             Some(Health { is_up: false, last: format!("reported by {host}") })
         })

@@ -18,7 +18,7 @@ use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, HostSetup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
-use model::{Change, Endpoint, Model, Service};
+use model::objects::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 
 use crate::adjacency::PeerPaths;
@@ -173,7 +173,7 @@ impl Switch {
     pub(crate) fn host_updater(&mut self) -> HostUpdater<'_> {
         let Self { host_network, plane, ports, peers, inventory, .. } = self;
         let paths = &mut peers.paths;
-        let model = inventory.model();
+        let model = inventory.objects();
         HostUpdater { host_network, plane, ports, paths, model }
     }
 }
@@ -387,12 +387,12 @@ pub fn predict_setup(model: &Model, paths: &mut PeerPaths) -> Option<HostSetup> 
 }
 
 fn peer_ips(model: &Model) -> Vec<IpAddr> {
-    model.peers.values().flat_map(|peer| peer.spec.addresses()).collect()
+    model.peers.values().flat_map(|peer| peer.addresses()).collect()
 }
 
 fn affects_routes(change: &Change) -> bool {
     match change {
-        Change::PeerChanged { old, new } => !old.spec.addresses().eq(new.spec.addresses()),
+        Change::PeerChanged { old, new } => !old.addresses().eq(new.addresses()),
         other => other.affects_shared_networks(),
     }
 }

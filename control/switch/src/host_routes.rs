@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 
 /// The subnets that the host has routes to, and the device that each route uses.
 #[derive(Debug, Clone, Copy)]
@@ -21,13 +21,21 @@ impl HostRoutes<'_> {
         model.host_port(network).is_some() && !self.shared.contains(network)
     }
 
-    pub(crate) fn gateway_ips(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
+    pub(crate) fn gateway_ips(
+        self,
+        network: &config::NetworkConfig,
+    ) -> impl Iterator<Item = IpNet> {
         let is_routed = move |prefix| self.routed.get(prefix) == Some(&network.name);
         let subnets = network.subnets.iter().filter(move |subnet| is_routed(&subnet.prefix));
         subnets.filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
     }
 
-    pub(crate) fn is_on_link(self, model: &Model, network: &config::Network, ip: IpAddr) -> bool {
+    pub(crate) fn is_on_link(
+        self,
+        model: &Model,
+        network: &config::NetworkConfig,
+        ip: IpAddr,
+    ) -> bool {
         self.uses_host_port(model, &network.name)
             && self.gateway_ips(network).any(|gateway| gateway.contains(&ip))
     }

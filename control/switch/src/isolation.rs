@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use base::hash::fnv1a;
-use config::{Device, Firewall};
-use model::{Change, Endpoint, Model};
+use config::{Firewall, PortDevice};
+use model::objects::{Change, Endpoint, Model};
 use netdev::netlink::LinkEvents;
 use thiserror::Error;
 
@@ -71,7 +71,7 @@ impl Isolation {
 
     /// Takes the ports from `model` if `changes` affect any.
     pub(crate) fn follow(&mut self, changes: &[Change], model: &Model) {
-        let is_device = |port: &Endpoint| matches!(port.spec.device, Device::Existing { .. });
+        let is_device = |port: &Endpoint| matches!(port.spec.device, PortDevice::Existing { .. });
         let affects_device = |change: &Change| match change {
             Change::EndpointAdded(port) | Change::EndpointRemoved(port) => is_device(port),
             Change::EndpointChanged { old, new } => is_device(old) || is_device(new),
@@ -88,7 +88,7 @@ impl Isolation {
         }
         // A guest's TAP gets its filter when it is created.
         for port in model.endpoints.values().filter(|port| model.guest(&port.spec.name).is_none()) {
-            if let Device::Existing { netns, name, .. } = &port.spec.device {
+            if let PortDevice::Existing { netns, name, .. } = &port.spec.device {
                 let namespace = self.namespaces.entry(netns.as_ref().map(netns_path)).or_default();
                 namespace.ports.insert(name.clone(), port.spec.name.clone());
             }

@@ -159,7 +159,7 @@ impl Switch {
     }
 
     fn peer_name(&self, port: PortId) -> Option<&str> {
-        crate::next_hops::peer_by_port(self.inventory.model(), port).map(|peer| &*peer.name)
+        crate::next_hops::peer_by_port(self.inventory.objects(), port).map(|peer| &*peer.name)
     }
 }
 

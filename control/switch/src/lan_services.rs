@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use dataplane::ids::PortId;
 use dataplane::pipeline::Egress;
-use model::{LanState, Model, Network, ResolvedHop};
+use model::objects::{Model, Network};
+use model::{LanState, ResolvedHop};
 use pipelines::nat::published::RELAY_MAC;
 use pipelines::tables::{Features, Role, Tables};
 use protocols::lan_neighbors::{
@@ -71,7 +72,7 @@ impl Switch {
     /// Sets the services with failover whose VIPs this host holds, and sends the solicitations and
     /// announcements that are due. Call it whenever [`Switch::reconcile_devices`] is called.
     pub fn maintain_lans(&mut self, held_services: BTreeSet<String>) -> Result<(), SwitchError> {
-        let mut state = self.inventory.model().lan_state().clone();
+        let mut state = self.inventory.objects().lan_state().clone();
         for service in held_services.symmetric_difference(&state.held_services) {
             match held_services.contains(service) {
                 true => tracing::info!(service, "this host holds the virtual IP addresses"),
@@ -94,7 +95,7 @@ impl Switch {
 
     /// The resolved next hops, after the answers that workers have recorded.
     fn take_next_hops(&mut self, now: Instant) -> BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let tables = self.plane.tables();
         let mut networks = BTreeMap::new();
         for network in networks_with_lan(model, &tables) {
@@ -123,7 +124,7 @@ impl Switch {
     }
 
     fn send_lan_frames(&mut self, now: Instant) {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let tables = self.plane.tables();
         let mut old_timers = std::mem::take(&mut self.lan_services.networks);
         let mut frames = Vec::new();
@@ -143,7 +144,7 @@ impl Switch {
 
     fn store_lan_state(&self) {
         let Some(directory) = self.lan_services.state_dir.as_deref() else { return };
-        let text = serde_json::to_string(self.inventory.model().lan_state()).unwrap_or_default();
+        let text = serde_json::to_string(self.inventory.objects().lan_state()).unwrap_or_default();
         if let Err(error) = base::files::write_private(directory, FILE_NAME, &text) {
             tracing::warn!(%error, "cannot write {FILE_NAME}");
         }
@@ -201,7 +202,7 @@ impl LanTimers {
         let old_vips = std::mem::take(&mut self.held_vips);
         for service in model.services_of(network.id) {
             let name = &service.spec.name;
-            let has_failover = model.service_config(name).is_some_and(|it| it.failover.is_some());
+            let has_failover = service.spec.failover.is_some();
             for &vip in service.vips.iter().filter(|_| model.holds_vips(name)) {
                 let mut timer = old_vips.get(&vip).copied().unwrap_or_default();
                 if timer.poll(has_failover, now) {

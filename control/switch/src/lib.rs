@@ -81,7 +81,8 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use base::descriptors::FdList;
 use config::{Configuration, Update};
-use model::{Desired, Inventory, Model, Plan, PlanError};
+use model::objects::{Model, Plan};
+use model::{Desired, Inventory, PlanError};
 use protocols::pmtu::Prober;
 use protocols::snooping::Snooper;
 
@@ -237,16 +238,16 @@ impl Switch {
         &self.peers.paths
     }
 
-    /// Plans the changes that lead to `desired`, for [`Switch::apply_plan`].
+    /// Plans the changes that lead to `desired`, for [`Switch::execute_plan`].
     /// An error lists every problem found.
-    pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
+    pub fn plan_all(&self, desired: &Desired) -> Result<Plan, SwitchError> {
         let errors =
-            parents::bridge_name_conflicts(&self.alias_prefix, desired, self.inventory.model());
+            parents::bridge_name_conflicts(&self.alias_prefix, desired, self.inventory.objects());
         if !errors.is_empty() {
             return Err(SwitchError::Plan(errors));
         }
         let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
-        self.inventory.plan_with_link(desired, &link, since_epoch()).map_err(SwitchError::Plan)
+        self.inventory.plan_all_with_link(desired, &link, since_epoch()).map_err(SwitchError::Plan)
     }
 
     /// Plans a change of one object incrementally, without querying the underlay's device. `None`

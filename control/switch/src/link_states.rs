@@ -4,17 +4,17 @@
 use std::collections::BTreeSet;
 
 use dataplane::ids::Mtu;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 
 use crate::adjacency::{LinkState, LinkStates, Rerouted};
-use crate::plane::{Device, Owner, Port};
+use crate::plane::{Device, Port, PortOwner};
 use crate::{Switch, SwitchError, compile};
 
 impl Switch {
     /// Names the peers that are members of this host's cluster. MAC addresses are learned from
     /// those in every network without anti-spoofing.
     pub fn set_cluster_peers(&mut self, names: BTreeSet<String>) -> Result<(), SwitchError> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let changed = self.peers.paths.cluster_peers.symmetric_difference(&names);
         let changed =
             Rerouted::Peers(changed.filter_map(|name| Some(model.peers.get(name)?.id)).collect());
@@ -31,10 +31,10 @@ impl Switch {
     }
 
     pub(crate) fn update_link_states(&mut self) -> Result<(), SwitchError> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let mut states = LinkStates::new();
         for (_, port) in self.ports.iter() {
-            let Owner::Endpoint(endpoint) = &port.owner else { continue };
+            let PortOwner::Endpoint(endpoint) = port.owner() else { continue };
             let is_blocked = self.loops.is_blocked(&endpoint.spec.name);
             let state =
                 LinkState { is_blocked, ..device_state(model, endpoint, port).unwrap_or_default() };
@@ -62,7 +62,7 @@ impl Switch {
 /// The state of a port of kind `device`. It counts as a card if it is hardware or a device above
 /// that. A veth counts only if the port has no addresses, since it may lead to a container.
 fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkState> {
-    let config::Device::Existing { netns, .. } = &endpoint.spec.device else { return None };
+    let config::PortDevice::Existing { netns, .. } = &endpoint.spec.device else { return None };
     if model.guest(&endpoint.spec.name).is_some() {
         return None;
     }
@@ -88,7 +88,7 @@ fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkS
 
 /// As in a Linux bridge, a frame may leave by a LAN port if it fits the card. An overlay's MTU also
 /// limits the MSS of TCP through its tunnels, so there it is never exceeded.
-fn lan_mtu(port: &Port, network: &config::Network) -> Option<Mtu> {
+fn lan_mtu(port: &Port, network: &config::NetworkConfig) -> Option<Mtu> {
     let Device::Driven { link, .. } = &port.device else { return None };
     let mtu = Mtu::new(u16::try_from(link.mtu).unwrap_or(u16::MAX))?;
     Some(if network.overlay.is_some() { mtu.min(network.mtu) } else { mtu })

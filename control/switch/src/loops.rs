@@ -12,14 +12,14 @@ use std::hash::{BuildHasher, RandomState};
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::pipeline::Egress;
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::duplicates::Outcome;
 use pipelines::tables::{Features, Role, Tables};
 use protocols::guest::notice::Notice;
 use protocols::snooping::Outgoing;
 
 use crate::duplicates::Duplicates;
-use crate::plane::{Owner, Plane, Ports};
+use crate::plane::{Plane, PortOwner, Ports};
 
 /// A port opens again after this many rounds of probes of which none returned.
 const MAX_MISSED_ROUNDS: u8 = 3;
@@ -114,8 +114,8 @@ impl Loops {
     fn block_one(&mut self, plane: &Plane, ports: &Ports, mut ends: [PortId; 2]) -> Option<bool> {
         let tables = plane.tables();
         let can_block = |id| {
-            let owner = ports.port(id).map(|port| &port.owner);
-            matches!(owner, Some(Owner::Endpoint(endpoint)) if !endpoint.is_host_port())
+            let owner = ports.port(id).map(|port| port.owner());
+            matches!(owner, Some(PortOwner::Endpoint(endpoint)) if !endpoint.is_host_port())
         };
         ends.sort_by_key(|id| (can_block(*id), !tables.port(*id).bars.has(Features::CARD), *id));
         let other_port = ports.port(ends[0])?.name();

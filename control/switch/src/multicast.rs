@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dataplane::ids::{PortId, SegmentId};
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::{Role, Tables};
 use protocols::snooping::{PortKind, SnoopedNetwork, Snooper};
 

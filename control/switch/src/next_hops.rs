@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use config::Transport;
 use dataplane::ids::PortId;
-use model::{Model, Peer, Underlay};
+use model::Underlay;
+use model::objects::{Model, Peer};
 use netdev::netlink;
 use protocols::nexthop::{FibMonitor, NextHopError, PeerRoute};
 
@@ -186,7 +187,7 @@ fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
     if paths.use_kernel_routing() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
-pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer> {
+pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::PeerConfig> {
     Some(&model.peers.values().find(|peer| peer.id == port)?.spec)
 }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use base::hash::fnv1a;
-use model::Model;
+use model::objects::Model;
 
 use crate::plane::{Plane, Ports};
 use bridge::Bridges;

@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use model::{Model, Peer, Underlay};
+use model::Underlay;
+use model::objects::{Model, Peer};
 use protocols::pmtu::{Options, Prober, Timing};
 
 use crate::adjacency::PeerPaths;

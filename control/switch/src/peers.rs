@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
 use keys::{Batch, PathEvent, PeerId};
-use model::{Change, Model, Peer};
+use model::objects::{Change, Model, Peer};
 use protocols::guest::notice::Notice;
 use protocols::pmtu::PathChange;
 
@@ -33,8 +33,10 @@ impl Switch {
     /// Applies a peer's new path MTU.
     pub fn set_path_mtu(&mut self, change: PathChange) -> Result<(), SwitchError> {
         let PathChange { peer, mtu, state } = change;
-        let model = self.inventory.model();
-        let Some(config::Peer { name, .. }) = peer_by_port(model, peer) else { return Ok(()) };
+        let model = self.inventory.objects();
+        let Some(config::PeerConfig { name, .. }) = peer_by_port(model, peer) else {
+            return Ok(());
+        };
         tracing::debug!(peer = name, mtu, ?state, "path MTU");
         let device_mtu = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
         let old_mtu = self.peers.paths.mtu(peer).or(device_mtu);
@@ -50,14 +52,14 @@ impl Switch {
     /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the
     /// model has not.
     pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let changed_peers = self.peers.paths.install_static_sas(model, &self.manual, since_epoch());
         self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
     /// Installs negotiated SAs, and confirms each batch once all workers use it.
     pub fn install_negotiated_sas(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         // The peer may have been removed during the key exchange.
         let has_peer =
             |batch: &Batch| model.peers.values().any(|peer| PeerId::from(&**peer) == batch.peer);
@@ -88,7 +90,7 @@ impl Switch {
 
     /// Moves the tunnel to a peer behind NAT to the source of its newest packet.
     pub(crate) fn follow_peer(&mut self, port: PortId) -> Result<(), SwitchError> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let destination =
             |paths: &PeerPaths| paths.negotiated_path(port).and_then(NegotiatedPath::destination);
         let Some((old, underlay)) = destination(&self.peers.paths).zip(model.underlay.as_ref())
@@ -151,8 +153,8 @@ impl PeerTracker {
                 }
                 Change::PeerAdded(peer) | Change::PeerChanged { new: peer, .. } => {
                     if let Change::PeerChanged { old, .. } = change
-                        && old.spec.address != peer.spec.address
-                        && let Some(address) = peer.spec.known_address()
+                        && old.address != peer.address
+                        && let Some(address) = peer.known_address()
                     {
                         self.paths.update_path(peer.id, |path, _| path.move_to(address));
                     }

@@ -19,9 +19,9 @@ impl Switch {
         self.plane.sweep()?;
         self.plane.count_slow_path_drops();
         self.maintain_access();
-        let plan = self.inventory.plan_drain_timeouts(since_epoch());
+        let plan = self.inventory.plan_expired_drains(since_epoch());
         self.apply_plan_if_any(plan)?;
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         self.plane.maintain_connections(!model.services.is_empty())?;
         self.peers.pmtu.note_traffic(model, &self.plane);
         self.conntrack_usage.recount(&self.plane, model);
@@ -55,7 +55,7 @@ impl Switch {
     /// Adds readers to a saturated veth. Call it after each
     /// [signal](crate::plane::Plane::saturation_signal).
     pub fn rebalance_readers(&mut self) -> Result<(), SwitchError> {
-        Ok(self.ports.rebalance_readers(&self.plane, self.inventory.model())?)
+        Ok(self.ports.rebalance_readers(&self.plane, self.inventory.objects())?)
     }
 
     /// A signal that is notified whenever the model changes.
@@ -100,7 +100,7 @@ impl Switch {
         self.plane.age_flows();
         self.reconcile_access(has_link_events)?;
         self.host_updater().maintain()?;
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         self.reply_routes.install(&self.alias_prefix, model);
         if has_link_events {
             self.parents.apply(model, &self.plane, &self.ports, true);

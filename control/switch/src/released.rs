@@ -1,12 +1,15 @@
 //! Released items that heddle no longer uses. `tests/released` lists what has to stay.
+#![allow(deprecated)]
 
 mod methods;
+pub(crate) mod objects;
 
 use base::clock::since_epoch;
 use base::descriptors::FdList;
 use config::{Config, Step};
 use hostnet::{Networks, Setup};
-use model::{Model, Plan, PlanError};
+use model::objects::Model;
+use model::{Plan, PlanError};
 
 use crate::adjacency::PeerPaths;
 use crate::host_network::{HostNetwork, predict_setup};
@@ -52,7 +55,6 @@ impl Switch {
     }
 
     #[deprecated = "use `plan_update`"]
-    #[expect(deprecated, reason = "it passes the released type on")]
     pub fn plan_incremental(&self, step: &Step) -> Result<Option<Plan>, Vec<PlanError>> {
         self.inventory.plan_incremental(step, since_epoch())
     }

@@ -1,8 +1,8 @@
 //! Removes heddle's devices and its state in the kernel, with or without a running daemon.
 
 use config::{Configuration, OUTSIDE};
-use model::Model;
 use model::device_location::DeviceLocation;
+use model::objects::Model;
 use netdev::netlink::Netlink;
 
 use crate::plane::{HOST_NETNS, remove_forgotten};

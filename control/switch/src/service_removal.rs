@@ -1,6 +1,6 @@
 //! Resets the TCP connections of a service, or of some of its ports, before they are removed. The
-//! caller can then wait for the resets without blocking the control thread. [`Switch::apply_plan`]
-//! blocks for the connections that remain.
+//! caller can then wait for the resets without blocking the control thread.
+//! [`Switch::execute_plan`] blocks for the connections that remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl Switch {
     /// Whether replacing the current service of the same name by `next` would remove one of its
     /// ports or addresses.
     pub fn loses_ports(&self, next: &config::Service) -> bool {
-        let service = self.inventory.model().services.get(&next.name);
+        let service = self.inventory.objects().services.get(&next.name);
         service.is_some_and(|service| compile::loses_ports(service, next))
     }
 
@@ -38,22 +38,22 @@ impl Switch {
         let mut aborted_entries = Vec::new();
         let removed_services = services.iter().filter(|(_, next)| next.is_none());
         let removed_names: BTreeSet<_> = removed_services.map(|(name, _)| name.clone()).collect();
-        if let Some(plan) = self.inventory.fail_backends(&removed_names) {
-            let next_tables = compile::apply(
+        if let Some(plan) = self.inventory.plan_failed_backends(&removed_names) {
+            let next_tables = compile::apply_changes(
                 &self.plane.tables(),
                 &plan.changes,
-                plan.next.model(),
+                plan.next.objects(),
                 self.peer_paths(),
             );
             aborted_entries = self.plane.abort_connections(&next_tables);
             if !aborted_entries.is_empty() {
                 self.health.closed.extend(removed_names);
-                self.apply_plan(plan)?;
+                self.execute_plan(plan)?;
             }
         }
         if services.values().any(Option::is_some) {
             let next_tables =
-                compile::close_lost_ports(&self.plane.tables(), self.inventory.model(), services);
+                compile::close_lost_ports(&self.plane.tables(), self.inventory.objects(), services);
             aborted_entries.extend(self.plane.abort_connections(&next_tables));
             self.plane.publish(next_tables)?;
         }
@@ -70,12 +70,12 @@ impl Switch {
     pub fn reopen_services(&mut self, names: &BTreeSet<String>) -> Result<(), SwitchError> {
         let closed =
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();
-        let plan = self.inventory.plan_backend_health(&closed, |_, _| Some(false));
+        let plan = self.inventory.plan_health(&closed, |_, _| Some(false));
         self.apply_plan_if_any(plan)?;
         let tables = self.plane.tables();
         let reopened = names.iter().map(|name| (name.clone(), None));
         let next_tables =
-            compile::close_lost_ports(&tables, self.inventory.model(), &reopened.collect());
+            compile::close_lost_ports(&tables, self.inventory.objects(), &reopened.collect());
         if next_tables.served != tables.served {
             self.plane.publish(next_tables)?;
         }

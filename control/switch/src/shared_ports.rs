@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use config::service::Listener;
 use dataplane::wire::protocol::UDP;
-use model::{BackendEligibility, Model, Service};
+use model::BackendEligibility;
+use model::objects::{Model, Service};
 
 /// A protocol, and the first port of a published range.
 type PortKey = (u8, u16);

@@ -11,10 +11,10 @@ use std::sync::{Arc, OnceLock};
 use dataplane::drops::Reason;
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use pipelines::drops::{SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND};
 
-use crate::plane::{Owner, Port, Ports};
+use crate::plane::{Port, PortOwner, Ports};
 
 /// The endpoints that have had packets dropped by anti-spoofing.
 #[derive(Debug, Default)]
@@ -26,9 +26,11 @@ pub struct Spoofing {
 /// An endpoint that uses an address which is not its own.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[expect(deprecated, reason = "`endpoint` is released")]
 pub struct Finding {
-    /// The endpoint.
-    pub endpoint: Arc<Endpoint>,
+    #[doc(hidden)]
+    #[deprecated = "use `endpoint()`"]
+    pub endpoint: Arc<model::Endpoint>,
     /// The name of the endpoint's container. It is looked up later, and shared between clones so
     /// that all of them see the result.
     pub container: Arc<OnceLock<String>>,
@@ -42,6 +44,7 @@ pub struct Finding {
     pub is_lan_port: bool,
     /// Whether it is a guest.
     pub is_guest: bool,
+    object: Arc<Endpoint>,
 }
 
 #[derive(Debug)]
@@ -72,6 +75,13 @@ struct Drops {
     spoofed_macs: u64,
 }
 
+impl Finding {
+    /// The endpoint.
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.object
+    }
+}
+
 impl Spoofing {
     /// The endpoints that have used another address within the last hour.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
@@ -93,7 +103,7 @@ impl Spoofing {
         let elapsed_secs = self.last_sample.replace(now).map_or(u32::MAX, |last| last.age(now));
         let mut old_records = std::mem::take(&mut self.records);
         for (id, port) in ports.iter() {
-            let (Owner::Endpoint(endpoint), drops) = (&port.owner, Drops::of(port)) else {
+            let (PortOwner::Endpoint(endpoint), drops) = (port.owner(), Drops::of(port)) else {
                 continue;
             };
             if drops.total() == 0 {
@@ -155,7 +165,9 @@ impl Record {
 
     fn finding(&self) -> Option<Finding> {
         self.last_detection.map(|_| Finding {
-            endpoint: Arc::clone(&self.endpoint),
+            #[expect(deprecated, reason = "the field is released")]
+            endpoint: Arc::new(self.endpoint.as_ref().into()),
+            object: Arc::clone(&self.endpoint),
             container: Arc::clone(&self.container_name),
             packets: self.drops.total(),
             has_other_mac: self.drops.spoofed_macs > self.drops.total() / 2,

@@ -14,7 +14,8 @@ use base::unix_socket::Socket;
 use config::service::BackendTarget;
 use daemon::Daemon;
 use ipnet::IpNet;
-use model::{Model, Origin};
+use model::Origin;
+use model::objects::Model;
 use netdev::netns::{self, Netns};
 use nix::sched::{CloneFlags, unshare};
 use plugins::fuzz::{Effect, FrontEnds};
@@ -104,7 +105,9 @@ fn run_daemon(mut requests: UnboundedReceiver<()>, reply_tx: &mpsc::Sender<Objec
         let socket = Socket::bind(Path::new(API_SOCKET), None).unwrap();
         spawn_local(Api::new(Rc::clone(&daemon)).serve(socket, Rc::default()));
         while requests.recv().await.is_some() {
-            reply_tx.send(Objects::from_model(daemon.borrow().switch().inventory.model())).unwrap();
+            reply_tx
+                .send(Objects::from_model(daemon.borrow().switch().inventory.objects()))
+                .unwrap();
         }
     });
 }

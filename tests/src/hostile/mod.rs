@@ -91,8 +91,8 @@ pub fn run_config(text: &str) {
     match Configuration::parse(text, "fuzz.toml") {
         Ok(config) => {
             let (desired, _) = Desired::of(&config, &[]);
-            if let Ok(plan) = Inventory::default().plan(&desired, Duration::ZERO) {
-                compile::compile_all(plan.next.model(), &PeerPaths::default(), 67);
+            if let Ok(plan) = Inventory::default().plan_all(&desired, Duration::ZERO) {
+                compile::compile_all(plan.next.objects(), &PeerPaths::default(), 67);
             }
         }
         Err(report) => assert!(report.to_string().contains("fuzz.toml")),

@@ -6,8 +6,8 @@ use std::mem;
 use std::sync::Arc;
 
 use dataplane::counters::PortCounters;
-use model::Model;
-use switch::plane::{CountersByWorker, Device, Owner, Port};
+use model::objects::Model;
+use switch::plane::{CountersByWorker, Device, Port, PortOwner};
 
 use super::snapshot::MAX_OBJECTS_PER_KIND;
 use crate::show::counters::{Counts, port_counts_of, sum_counters};
@@ -48,14 +48,14 @@ pub(super) fn port_rows<'p>(
     if sums.is_none() && ports.clone().nth(MAX_OBJECTS_PER_KIND).is_none() {
         let port_row = |port: &Port| Row {
             port: port.label(model),
-            network: network_names(&port.owner, model),
+            network: network_names(port.owner(), model),
             ports_up: is_forwarding(port).into(),
             counts: port_counts(port),
         };
         return ports.map(port_row).collect();
     }
     let ports = ports.map(|port| {
-        (network_names(&port.owner, model), is_forwarding(port), port.counters.clone())
+        (network_names(port.owner(), model), is_forwarding(port), port.counters.clone())
     });
     sums.get_or_insert_default().update(ports)
 }
@@ -64,7 +64,7 @@ pub(super) fn port_rows<'p>(
 /// I/O backend can change.
 fn port_counts(port: &Port) -> Counts {
     let mut counts = port_counts_of(port);
-    if matches!(port.owner, Owner::Underlay(_)) {
+    if matches!(port.owner(), PortOwner::Underlay(_)) {
         counts.xdp.get_or_insert_default();
         counts.af_xdp.get_or_insert_default();
     }

@@ -97,7 +97,7 @@ impl Collector {
     pub(super) fn collect(&mut self, daemon: &Daemon) -> (MetricsSnapshot, DeferredReads) {
         let start = Instant::now();
         let switch = daemon.switch();
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let mut snapshot =
             MetricsSnapshot { start_time: self.start_time, ..MetricsSnapshot::default() };
         snapshot.ports =
@@ -121,9 +121,9 @@ impl Collector {
 impl MetricsSnapshot {
     fn read_objects(&mut self, daemon: &Daemon) {
         let switch = daemon.switch();
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let endpoint_count = networks::endpoint_counts(model);
-        let network_row = |object: &Arc<model::Network>| {
+        let network_row = |object: &Arc<model::objects::Network>| {
             network_metrics(switch, object, endpoint_count(&object.spec.name))
         };
         self.networks = self.limited_rows("networks", model.networks.values(), network_row);
@@ -136,7 +136,7 @@ impl MetricsSnapshot {
         // The series limit applies to backends instead of services, because each backend has its
         // own series.
         let mut remaining_series = MAX_OBJECTS_PER_KIND;
-        let is_within_limit = |service: &&Arc<model::Service>| {
+        let is_within_limit = |service: &&Arc<model::objects::Service>| {
             let has_room = remaining_series > 0;
             remaining_series = remaining_series.saturating_sub(service.backends().count().max(1));
             has_room
@@ -210,9 +210,13 @@ impl MetricsSnapshot {
     }
 }
 
-fn network_metrics(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
+fn network_metrics(
+    switch: &Switch,
+    network: &model::objects::Network,
+    endpoints: usize,
+) -> Network {
     let name = &network.spec.name;
-    let host_counters = switch.plane.host_counters(network);
+    let host_counters = switch.plane.host_stack_counters(network);
     let free_counts = switch.inventory.ipam().free_by_range(name);
     Network {
         name: name.clone(),
@@ -220,6 +224,6 @@ fn network_metrics(switch: &Switch, network: &model::Network, endpoints: usize) 
         free_addresses: free_counts.map(|(range, count)| (range.to_string(), count)).collect(),
         received_packets: host_counters.map_or(0, |host| host.received.read()),
         sent_packets: host_counters.map_or(0, |host| host.sent.read()),
-        drops: counters::drop_counts(|reason| switch.plane.gateway_drops(network, reason)),
+        drops: counters::drop_counts(|reason| switch.plane.drops_at_gateway(network, reason)),
     }
 }

@@ -62,7 +62,7 @@ impl View {
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let table = switch.plane.connections();
         let now = switch.plane.now().tick();
-        let network_names = switch.inventory.model().segments();
+        let network_names = switch.inventory.objects().segments();
         let tables = switch.plane.tables();
         let to_row = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
             // For a connection to an external host, conntrack stores client and backend swapped.

@@ -147,7 +147,7 @@ pub struct Balanced {
 impl View {
     /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let ports = switch.ports.iter().map(|(_, port)| (port.label(model), port_counts_of(port)));
         let peers =
             model.peers.values().map(|peer| (peer.spec.name.clone(), peer_counts(switch, peer)));
@@ -230,7 +230,7 @@ pub(crate) fn port_counts_of(port: &Port) -> Counts {
     Counts { xdp, af_xdp, ..sum_counters(&port.counters) }
 }
 
-pub(crate) fn peer_counts(switch: &Switch, peer: &model::Peer) -> Counts {
+pub(crate) fn peer_counts(switch: &Switch, peer: &model::objects::Peer) -> Counts {
     sum_counters(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
 }
 

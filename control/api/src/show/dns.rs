@@ -63,7 +63,7 @@ pub struct Questions {
 impl View {
     /// Builds the view, with at most `limit` names.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let mut entries = dns::list(switch.inventory.model());
+        let mut entries = dns::list(switch.inventory.objects());
         let to_row = |(network, name, addresses)| Name { network, name, addresses };
         let mut names: Vec<Name> = entries.by_ref().take(limit).map(to_row).collect();
         names.sort();

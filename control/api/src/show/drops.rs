@@ -73,12 +73,15 @@ fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     let counts =
         switch.ports.iter().filter(|(_, port)| !is_expected(port.name())).map(|(_, port)| {
             let count = sum(&port.counters, |c| c.drops.of(reason).read());
-            (count, port.label(switch.inventory.model()))
+            (count, port.label(switch.inventory.objects()))
         });
-    let gateway_drops = switch.inventory.model().networks.values().map(|network| {
-        (switch.plane.gateway_drops(network, reason), format!("gateway of {}", network.spec.name))
+    let gateway_drops = switch.inventory.objects().networks.values().map(|network| {
+        (
+            switch.plane.drops_at_gateway(network, reason),
+            format!("gateway of {}", network.spec.name),
+        )
     });
-    let peer_drops = switch.inventory.model().peers.values().map(|peer| {
+    let peer_drops = switch.inventory.objects().peers.values().map(|peer| {
         let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
         (sum(counters, |c| c.drops.of(reason).read()), peer.spec.name.clone())
     });

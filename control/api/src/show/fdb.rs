@@ -81,7 +81,7 @@ impl View {
 /// The statically configured MAC entries. Trunk endpoints are left out, because their addresses are
 /// learned. For a remote endpoint, the port shown is its peer host.
 fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     let entry = |network: &str, mac: MacAddr, port: &str| Station {
         network: network.to_owned(),
         mac: mac.to_string(),
@@ -101,8 +101,8 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
 /// The learned MAC entries, except stale ones that were learned on a removed port whose ID has
 /// since been reused.
 fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    let networks = switch.inventory.model().segments();
-    let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
+    let networks = switch.inventory.objects().segments();
+    let ports: HashMap<PortId, &str> = switch.inventory.objects().ports().collect();
     let now = switch.plane.now().tick();
     let tables = switch.plane.tables();
     switch.plane.fdb().iter().filter_map(move |row| {

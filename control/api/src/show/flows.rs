@@ -64,7 +64,7 @@ impl View {
         let Some(sweeper) = switch.plane.offloaded() else { return view };
         let devices = sweeper.devices();
         let tables = switch.plane.tables();
-        let ports: HashMap<_, _> = switch.inventory.model().ports().collect();
+        let ports: HashMap<_, _> = switch.inventory.objects().ports().collect();
         let name_of_port = |port| ports.get(&port).map(|name| (*name).to_owned());
         let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
         let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());

@@ -56,8 +56,8 @@ pub enum Reason {
 impl View {
     /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let networks = switch.inventory.model().segments();
-        let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
+        let networks = switch.inventory.objects().segments();
+        let ports: HashMap<PortId, &str> = switch.inventory.objects().ports().collect();
         let rows = || switch.snooper().rows();
         let now = Duration::from(switch.plane.now());
         let to_listener = |row: Row| Listener {

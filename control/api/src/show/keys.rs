@@ -40,7 +40,7 @@ impl View {
     /// Builds the view from the daemon's current state.
     pub fn of(daemon: &Daemon) -> Self {
         let keys: HashMap<_, _> = daemon.keys().into_iter().map(|key| (key.peer, key)).collect();
-        let peers = daemon.switch().inventory.model().peers.values();
+        let peers = daemon.switch().inventory.objects().peers.values();
         let peers = peers.filter_map(|peer| {
             let status = keys.get(&PeerId::from(&**peer))?;
             let outbound_keys = status.sending.as_ref();

@@ -1,7 +1,7 @@
 //! `show neighbors`: IP-to-MAC bindings in overlay networks, local and on peers. heddle answers ARP
 //! and neighbour discovery from them.
 
-use model::Model;
+use model::objects::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -92,13 +92,13 @@ mod tests {
                     [[port]]\nnetwork = \"own\"\nname = \"q\"\nkind = \"memory\"\n\
                     [[remote]]\nnetwork = \"web\"\npeer = \"b\"\naddress = \"10.0.9.70\"\n";
         let (desired, _) = Desired::of(&Configuration::parse(text, "test").unwrap(), &[]);
-        let plan = Inventory::default().plan(&desired, Duration::ZERO).unwrap();
+        let plan = Inventory::default().plan_all(&desired, Duration::ZERO).unwrap();
         let expected = "\
 NETWORK  ADDRESS    MAC                PORT  LOCATION
 web      10.0.9.2   02:42:0a:00:09:02  p     here
 web      10.0.9.70  02:42:0a:00:09:46  b     peer
 ";
-        assert_eq!(View::of(plan.next.model(), 9).text(), expected);
-        assert_eq!(View::of(plan.next.model(), 1).omitted, 1);
+        assert_eq!(View::of(plan.next.objects(), 9).text(), expected);
+        assert_eq!(View::of(plan.next.objects(), 1).omitted, 1);
     }
 }

@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use config::{Lan, Parent, Trunk, overlay_mtu};
 use daemon::Daemon;
 use dataplane::wire::vlan::Vid;
-use model::{Model, Origin};
+use model::Origin;
+use model::objects::Model;
 use serde::{Deserialize, Serialize};
 
 use super::ports;
@@ -77,13 +78,13 @@ pub struct Subnet {
 impl View {
     /// Builds the view, including the cluster's networks that this host has not joined.
     pub fn of(daemon: &Daemon) -> Self {
-        let model = daemon.switch().inventory.model();
+        let model = daemon.switch().inventory.objects();
         let endpoint_count = endpoint_counts(model);
         let networks = model.networks.iter().map(|(name, network)| {
             let is_cluster_managed =
                 network.origin == Origin::Api && daemon.definition(name).is_some();
             let origin = if is_cluster_managed { Origin::Cluster } else { network.origin };
-            let mut row = row(model.network_config(name), origin, endpoint_count(name));
+            let mut row = row(&network.spec, origin, endpoint_count(name));
             let host_network = &daemon.switch().host_network;
             for (subnet_row, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
                 let conflict = host_network

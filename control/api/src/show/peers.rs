@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 
 use dataplane::ids::PortId;
-use model::{Avoidance, Peer as ModelPeer};
+use model::Avoidance;
+use model::objects::Peer as ModelPeer;
 use protocols::pmtu::{State, Status as Path};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -52,7 +53,7 @@ pub struct Peer {
 impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let mut remote_counts: HashMap<PortId, usize> = HashMap::new();
         for remote in model.remotes.values() {
             *remote_counts.entry(remote.peer).or_default() += 1;
@@ -125,7 +126,7 @@ pub(crate) fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
 pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let route = switch.peer_paths().next_hops(peer.id);
-    let underlay = switch.inventory.model().underlay.as_ref();
+    let underlay = switch.inventory.objects().underlay.as_ref();
     let reason = match underlay.and_then(|underlay| Some(&switch.ports.port(underlay.id)?.device)) {
         Some(Device::Waiting { reason, .. }) => Some(format!("underlay not ready: {reason}")),
         _ if switch.peer_paths().address(peer).is_none() => {

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use model::{Model, Network, Origin};
+use model::Origin;
+use model::objects::{Model, Network};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
-use switch::plane::{Device, Owner, VhostUserStatus, sum};
+use switch::plane::{Device, PortOwner, VhostUserStatus, sum};
 
 use super::table::{Table, or_dash};
 
@@ -143,8 +144,8 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
         _ => (port.vhost_user_status().as_ref().map(describe_vhost_user), String::new()),
     };
     let row = Port {
-        name: port.label(switch.inventory.model()),
-        network: network_names(&port.owner, switch.inventory.model()),
+        name: port.label(switch.inventory.objects()),
+        network: network_names(port.owner(), switch.inventory.objects()),
         device: port.device_name(),
         state,
         reason,
@@ -157,16 +158,16 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
         drops: sum(&port.counters, |c| c.drops.total()),
         ..Port::default()
     };
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     let as_uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
-    match &port.owner {
+    match port.owner() {
         // The names differ only for heddle's port in a Linux bridge, which is shown as an uplink.
-        Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
+        PortOwner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
             as_uplink(Port { mac: endpoint.mac.to_string(), ..row })
         }
-        Owner::Endpoint(endpoint) => Port {
+        PortOwner::Endpoint(endpoint) => Port {
             origin: origin(endpoint.origin),
-            kind: model.kind_of(endpoint).to_owned(),
+            kind: endpoint.spec.kind().to_owned(),
             netns: endpoint.spec.device.netns().map(ToString::to_string),
             mac: model
                 .guest(&endpoint.spec.name)
@@ -177,12 +178,12 @@ fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
                 .collect(),
             ..row
         },
-        Owner::Uplink(_) => as_uplink(row),
-        Owner::Underlay(underlay) => {
+        PortOwner::Underlay(underlay) => {
             let address = Some(underlay.address).filter(|address| !address.is_unspecified());
             let addresses = address.iter().map(ToString::to_string).collect();
             Port { origin: origin(Origin::File), kind: "underlay".to_owned(), addresses, ..row }
         }
+        _ => as_uplink(row),
     }
 }
 
@@ -198,7 +199,7 @@ fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
     if let Some((_, other)) = switch.loops().iter().find(|(blocked, _)| *blocked == port.name()) {
         return Some(format!("blocked: it forms a loop with {other}"));
     }
-    let Some(guest) = switch.inventory.model().guest(port.name()) else {
+    let Some(guest) = switch.inventory.objects().guest(port.name()) else {
         return port.narrow.as_ref().map(ToString::to_string);
     };
     if let Some(problem) = port.vhost_user_status().and_then(|status| status.problem) {
@@ -214,16 +215,16 @@ fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
 }
 
 /// The network of a port, or all networks of an uplink.
-pub(crate) fn network_names(owner: &Owner, model: &Model) -> String {
+pub(crate) fn network_names(owner: &PortOwner, model: &Model) -> String {
     match owner {
-        Owner::Endpoint(endpoint) => endpoint.spec.network.clone(),
-        Owner::Uplink(uplink) => {
+        PortOwner::Endpoint(endpoint) => endpoint.spec.network.clone(),
+        PortOwner::Uplink(uplink) => {
             let uses_uplink = |network: &&Arc<Network>| {
                 network.spec.parent.as_ref().is_some_and(|parent| parent.device == uplink.device)
             };
             let names = model.networks.values().filter(uses_uplink).map(|n| &*n.spec.name);
             names.collect::<Vec<_>>().join(" ")
         }
-        Owner::Underlay(_) => String::new(),
+        _ => String::new(),
     }
 }

@@ -1,6 +1,6 @@
 //! `show rules`: the access rules (ACLs) of endpoints and networks, with hit counts.
 
-use model::check::unknown_subjects;
+use model::check::unmatched_subjects;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::access::Gap;
@@ -70,7 +70,7 @@ impl Row {
 impl View {
     /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let tables = switch.plane.tables();
         let endpoint_acls = model.endpoints.values().filter_map(|endpoint| {
             let compiled = tables.port(endpoint.id).policy.as_ref()?.rules.as_deref()?;
@@ -105,7 +105,7 @@ impl View {
                 number,
                 rule: rule.to_string(),
                 hits,
-                unknown_names: unknown_subjects(model, segment, endpoint, policy, rule),
+                unknown_names: unmatched_subjects(model, segment, endpoint, policy, rule),
             }));
         }
         view

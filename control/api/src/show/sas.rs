@@ -59,7 +59,7 @@ impl View {
 }
 
 pub(crate) fn sa_rows(switch: &Switch) -> impl Iterator<Item = Sa> {
-    let peers = switch.inventory.model().peers.values();
+    let peers = switch.inventory.objects().peers.values();
     let paths = switch.peer_paths();
     peers.flat_map(|peer| {
         let inbound = paths.inbound(peer.id).map(|sa| inbound_row(&peer.spec.name, sa));

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use base::clock::since_epoch;
 use config::service::{self, Mode, Published, protocol_name, unspecified};
 use dataplane::ids::SegmentId;
-use model::{BackendEligibility, BackendStatus, Service};
+use model::objects::Service;
+use model::{BackendEligibility, BackendStatus};
 use pipelines::tables::conntrack::{Connection, Phase};
 use serde::{Deserialize, Serialize};
 use switch::{Health, Switch};
@@ -87,7 +88,7 @@ pub struct Backend {
 impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        let mut view = Self::of_services(switch, switch.inventory.model().services.values());
+        let mut view = Self::of_services(switch, switch.inventory.objects().services.values());
         if !view.services.is_empty() {
             let now = switch.plane.now().tick();
             view.count(switch.plane.connections().iter(now));
@@ -228,7 +229,7 @@ impl Backend {
 /// One row for each address and port of a service. A service without VIPs has a row for each IP
 /// version of its network.
 fn listener_rows(switch: &Switch, service: &Service) -> Vec<Listener> {
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     let spec = &service.spec;
     let network = model.networks.get(&spec.network);
     let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
@@ -291,7 +292,7 @@ fn backend_rows(
     v4: bool,
     published: Option<Published>,
 ) -> Vec<Backend> {
-    let model = switch.inventory.model();
+    let model = switch.inventory.objects();
     let segment = service.segment;
     let weighted_backends = model.weighted_backends(service).zip(&service.standings);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
@@ -327,7 +328,7 @@ fn backend_rows(
             weight,
             state: state.to_owned(),
             draining_for: drain_time.map(|time| time.as_secs()),
-            health: switch.backend_health(service, &backend.place, status),
+            health: switch.health_of(service, &backend.place, status),
             connections: 0,
         })
     };

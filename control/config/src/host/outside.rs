@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use crate::document::values::{BOOLEAN, DEVICE_NAME};
 use crate::document::{Fields, choice, keys, list};
 use crate::network::subnet::{SUBNET, Subnet};
-use crate::{Device, Dns, Netns, NetworkConfig, OUTSIDE, PortConfig};
+use crate::{Dns, Netns, NetworkConfig, OUTSIDE, PortConfig, PortDevice};
 
 const HOST_PORT_PREFIX: &str = "_host.";
 const SELF_NETNS_PATH: &str = "/proc/self/ns/net";
@@ -165,8 +165,8 @@ impl Outside {
     }
 }
 
-fn tap_on_host(name: String) -> Device {
-    Device::Tap { netns: Netns::Path(PathBuf::from(SELF_NETNS_PATH)), name }
+fn tap_on_host(name: String) -> PortDevice {
+    PortDevice::Tap { netns: Netns::Path(PathBuf::from(SELF_NETNS_PATH)), name }
 }
 
 fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {

@@ -2,7 +2,7 @@
 
 use super::guest::{GUEST_KEYS, default_tap_name};
 use super::keys::PortKeys as Keys;
-use crate::device::{Device, Io, Netns};
+use crate::device::{Io, Netns, PortDevice};
 use crate::document::values::{self, PATH};
 use crate::document::{Fields, Format, keywords};
 use crate::schema::shape::Shape;
@@ -46,7 +46,7 @@ pub(super) const NETNS: Format<Netns> = Format::new(
     },
 );
 
-impl Device {
+impl PortDevice {
     /// The device's kind as it is written in the configuration, such as `tap` or `veth`.
     pub fn kind(&self) -> &'static str {
         let kind = match self {
@@ -54,6 +54,7 @@ impl Device {
             Self::Handover { .. } => DeviceKind::Handover,
             Self::Veth { .. } => DeviceKind::Veth,
             Self::Existing { .. } => DeviceKind::Existing,
+            Self::VhostUser(_) => DeviceKind::Guest,
             Self::Memory => DeviceKind::Memory,
             Self::Pcap => DeviceKind::Pcap,
         };
@@ -79,9 +80,7 @@ impl Device {
         Some(match kind {
             DeviceKind::Guest => {
                 fields.forbid(&["netns", "io"], &with_kind, "for kind = \"veth\" or \"device\"");
-                if fields.has("vhost_user") {
-                    return Some(Self::Memory);
-                }
+                // With `vhost_user`, `read_guest_keys` replaces the TAP.
                 let name = fields.explicit(Keys::device).unwrap_or_else(|| default_tap_name(port));
                 Self::Existing { netns: None, name, io: Io::AfPacket }
             }

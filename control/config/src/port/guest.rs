@@ -10,7 +10,7 @@ use super::PortConfig;
 use super::device::DeviceKind;
 use super::keys::PortKeys as Keys;
 use super::remote::Remote;
-use super::vhost_user::VhostUser;
+use crate::device::{PortDevice, VhostUser};
 use crate::document::values::{is_name, parse_string};
 use crate::document::{Fields, Format};
 use crate::network::NetworkConfig;
@@ -59,7 +59,9 @@ impl PortConfig {
     /// definition lists.
     pub(super) fn read_guest_keys(&mut self, fields: &mut Fields<'_>) {
         self.is_guest = true;
-        self.vhost_user = VhostUser::read(fields, &self.name);
+        if let Some(socket) = VhostUser::read(fields, &self.name) {
+            self.device = PortDevice::VhostUser(socket);
+        }
         self.mobility = match (fields.explicit(Keys::movable), fields.get(Keys::standby)) {
             (Some(false), true) => {
                 fields.conflict("movable", false, "true, or no such key, with `standby`");

@@ -9,9 +9,9 @@ use super::dscp::{DSCP, Dscp};
 use super::guest::{ACCOUNT, Mobility};
 use super::limits::LIMITS;
 use super::mirror::{MIRROR_TO, Mirror};
-use super::vhost_user::{SOCKET, VhostUserRole};
+use super::vhost_user::SOCKET;
 use super::{Address, PORT_ADDRESS, PortConfig};
-use crate::device::{Io, Netns};
+use crate::device::{Io, Netns, VhostUserRole};
 use crate::document::values::{BOOLEAN, DEVICE_NAME, NAME, UNICAST_MAC};
 use crate::document::{Table, integer, keys, list, table};
 use crate::policy::{PolicyKeys, RULES, Scope, Statement};
@@ -95,9 +95,9 @@ keys! {
     /// Attach a guest by [vhost-user](../guide/guests.md#vhost-user) instead of a TAP, with heddle
     /// as the socket's server or client.
     vhost_user: VhostUserRole = VhostUserRole::FORMAT,
-        json: text::opt_string(port.vhost_user.as_ref().map(|vhost_user| vhost_user.role));
+        json: text::opt_string(port.device.vhost_user().map(|vhost_user| vhost_user.role));
     /// Path of the vhost-user socket. The default is `/run/heddle/guests/NAME.sock`.
-    socket: PathBuf = SOCKET, json: port.vhost_user.as_ref().map(|vhost_user| &vhost_user.socket);
+    socket: PathBuf = SOCKET, json: port.device.vhost_user().map(|vhost_user| &vhost_user.socket);
     /// User who may open a guest's TAP or socket. Without `user` and `group`, only root may.
     user: String = ACCOUNT, json: port.user;
     /// Group that may open a guest's TAP or socket. With `user` as well, a process must match both.

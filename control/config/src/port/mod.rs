@@ -9,7 +9,7 @@ pub(crate) mod limits;
 pub(crate) mod mirror;
 pub(crate) mod remote;
 pub(crate) mod selectors;
-pub(crate) mod vhost_user;
+mod vhost_user;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,8 +28,7 @@ use self::keys::PortKeys as Keys;
 use self::limits::Limits;
 use self::mirror::Mirror;
 use self::selectors::{ApiKeys, Selectors};
-use self::vhost_user::VhostUser;
-use crate::device::Device;
+use crate::device::PortDevice;
 use crate::document::{Fields, Format, values};
 use crate::network::subnet::Family;
 use crate::policy::Policy;
@@ -44,7 +43,7 @@ pub struct PortConfig {
     /// The port's name, which is unique across all networks.
     pub name: String,
     /// The port's device.
-    pub device: Device,
+    pub device: PortDevice,
     /// The explicitly configured IP addresses. heddle may allocate more: see [`Self::is_given`].
     pub addresses: Vec<Address>,
     /// Whether heddle allocates IP addresses for this port.
@@ -69,10 +68,8 @@ pub struct PortConfig {
     /// Whether the endpoint's DHCP server may serve the guests of this host.
     pub dhcp_server: bool,
     /// Whether the port is a virtual machine's. Its `device` is then the TAP that heddle creates,
-    /// or with `vhost_user` rings in memory.
+    /// or a vhost-user socket.
     pub is_guest: bool,
-    /// The socket of a guest that has no TAP.
-    pub vhost_user: Option<VhostUser>,
     /// The user who may open a guest's TAP or socket.
     pub user: Option<String>,
     /// The group that may open a guest's TAP or socket.
@@ -109,7 +106,7 @@ const PORT_ADDRESS: Format<Address> = Format::new(
 
 impl PortConfig {
     /// A port whose other keys have their defaults.
-    pub(crate) fn new(network: String, name: String, device: Device) -> Self {
+    pub(crate) fn new(network: String, name: String, device: PortDevice) -> Self {
         Fields::read_defaults(&keys::PORT, |fields| Self::read_keys(fields, network, name, device))
     }
 
@@ -117,9 +114,9 @@ impl PortConfig {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let network = fields.explicit(Keys::network).unwrap_or_default();
         let name = fields.explicit(Keys::name).unwrap_or_default();
-        let device = Device::read(fields, &name);
+        let device = PortDevice::read(fields, &name);
         let is_complete = !network.is_empty() && !name.is_empty() && device.is_some();
-        let mut port = Self::read_keys(fields, network, name, device.unwrap_or(Device::Memory));
+        let mut port = Self::read_keys(fields, network, name, device.unwrap_or(PortDevice::Memory));
         if !is_complete {
             return None;
         }
@@ -138,7 +135,12 @@ impl PortConfig {
     }
 
     /// Reads the keys that every kind of port has.
-    fn read_keys(fields: &mut Fields<'_>, network: String, name: String, device: Device) -> Self {
+    fn read_keys(
+        fields: &mut Fields<'_>,
+        network: String,
+        name: String,
+        device: PortDevice,
+    ) -> Self {
         let lan = fields.get(Keys::lan);
         let is_handover = device.is_an_engines();
         Self {
@@ -157,7 +159,6 @@ impl PortConfig {
             mirror: Mirror::read(fields),
             dhcp_server: fields.get(Keys::dhcp_server),
             is_guest: false,
-            vhost_user: None,
             user: None,
             group: None,
             queues: Keys::queues.default(),
@@ -199,7 +200,9 @@ impl PortConfig {
             cluster_dns: self.cluster_dns,
             ..new.clone()
         };
-        with_old_keys == *self && self.device.is_as_good_as(&new.device)
+        with_old_keys == *self
+            && self.device.vhost_user() == new.device.vhost_user()
+            && self.device.is_as_good_as(&new.device)
     }
 
     /// The port as an API body, from which [`Self::from_json`] reads the same port.

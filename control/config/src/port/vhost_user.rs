@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use super::keys::PortKeys as Keys;
+use crate::device::{VhostUser, VhostUserRole};
 use crate::document::values::parse_string;
-use crate::document::{Fields, Format, keywords};
+use crate::document::{Fields, Format};
 use crate::schema::shape::Shape;
 
 const SOCKET_DIRECTORY: &str = "/run/heddle/guests";
@@ -12,28 +13,6 @@ const SOCKET_DIRECTORY: &str = "/run/heddle/guests";
 const MAX_PATH_LEN: usize = 107;
 /// The protocol numbers the rings with one byte.
 const MAX_QUEUES: u16 = 128;
-
-/// The socket of a vhost-user port.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct VhostUser {
-    /// heddle's role.
-    pub role: VhostUserRole,
-    /// The socket's path.
-    pub socket: PathBuf,
-}
-
-/// Which side of a vhost-user socket heddle is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum VhostUserRole {
-    /// heddle listens.
-    Server,
-    /// The hypervisor listens, and heddle connects.
-    Client,
-}
-
-keywords!(VhostUserRole { "server" => Server, "client" => Client });
 
 /// The path appears unquoted in the arguments of QEMU and DPDK, and in libvirt's XML.
 pub(super) const SOCKET: Format<PathBuf> =

@@ -65,7 +65,7 @@ impl Network {
     }
 
     /// These keys, and the others of `rest`. A policy that `acl` cannot express is one of those.
-    pub(super) fn with_rest(&self, rest: NetworkConfig) -> NetworkConfig {
+    pub fn with_rest(&self, rest: NetworkConfig) -> NetworkConfig {
         let policy = if rest.policy.is_basic() {
             Arc::new(self.acl.as_deref().map(Policy::from_acl).unwrap_or_default())
         } else {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::policy::Policy;
 use crate::{
     Address, Container, Device, Dscp, Family, Limits, Mirror, Mobility, Network, PortConfig,
-    Problem, Remote, Rule,
+    PortDevice, Problem, Remote, Rule,
 };
 
 /// The keys of a [`PortConfig`] that version 0.2.0 had.
@@ -92,11 +92,12 @@ impl Port {
     }
 
     /// These keys, and the others of `rest`.
-    pub(super) fn with_rest(&self, rest: PortConfig) -> PortConfig {
+    pub fn with_rest(&self, rest: PortConfig) -> PortConfig {
+        let has_same_device = self.device == Device::from(&rest.device);
         PortConfig {
             network: self.network.clone(),
             name: self.name.clone(),
-            device: self.device.clone(),
+            device: if has_same_device { rest.device } else { (&self.device).into() },
             addresses: self.addresses.clone(),
             allocate: self.allocate,
             reuse: self.reuse,
@@ -116,7 +117,7 @@ impl From<&PortConfig> for Port {
         Self {
             network: port.network.clone(),
             name: port.name.clone(),
-            device: port.device.clone(),
+            device: (&port.device).into(),
             addresses: port.addresses.clone(),
             allocate: port.allocate,
             reuse: port.reuse,
@@ -132,7 +133,7 @@ impl From<&PortConfig> for Port {
 
 impl From<&Port> for PortConfig {
     fn from(port: &Port) -> Self {
-        port.with_rest(Self::new(String::new(), String::new(), Device::Memory))
+        port.with_rest(Self::new(String::new(), String::new(), PortDevice::Memory))
     }
 }
 

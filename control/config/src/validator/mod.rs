@@ -359,7 +359,7 @@ impl ObjectValidator {
         } else {
             return None;
         };
-        let key = if port.vhost_user.is_some() { "socket" } else { "device" };
+        let key = if port.device.vhost_user().is_some() { "socket" } else { "device" };
         Some(name_conflict(key, name, expected))
     }
 }
@@ -373,7 +373,7 @@ fn vips(service: &Service) -> Vec<Address> {
 }
 
 fn device_key(port: &PortConfig) -> Option<DeviceKey> {
-    if let Some(vhost_user) = &port.vhost_user {
+    if let Some(vhost_user) = port.device.vhost_user() {
         return Some((None, vhost_user.socket.display().to_string()));
     }
     Some((port.device.netns().cloned(), port.device.name()?.to_owned()))

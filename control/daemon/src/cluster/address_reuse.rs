@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use cluster::HostId;
 use config::container::RESERVATION_PREFIX;
-use model::Model;
 use model::access::Member;
+use model::objects::Model;
 
 use super::state::ClusterState;
 use crate::Daemon;

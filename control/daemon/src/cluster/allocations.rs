@@ -15,7 +15,7 @@ use cluster::ipam_client::local_pool::{
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
 use config::service::BackendTarget;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -320,7 +320,7 @@ impl ClusterState {
             let name = &network.spec.name;
             let blocks = blocks.remove(name).unwrap_or_default();
             if self.shared.network_definition(name).is_none() {
-                requests.push(create_request(model.network_config(name), true));
+                requests.push(create_request(&network.spec, true));
             } else if self.shared.cluster_network(model, name).is_none() {
                 self.warnings.warn(format!(
                     "the cluster has a network `{name}` with different subnets: this host's network of \
@@ -341,8 +341,7 @@ impl ClusterState {
                         let owner = model
                             .address_owner(network.id, &BackendTarget::Address(*address, None));
                         let endpoint = owner.and_then(|owner| owner.endpoint);
-                        let port = endpoint.and_then(|owner| model.port_config(&owner.spec.name));
-                        !port.is_some_and(|port| self.is_addressed_by_swarm(port))
+                        !endpoint.is_some_and(|endpoint| self.is_addressed_by_swarm(&endpoint.spec))
                     }
                     _ => true,
                 }));
@@ -392,7 +391,8 @@ fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
 /// Whether heddle may choose addresses for an endpoint or service of a network.
 fn may_allocate_addresses(model: &Model, network: &str) -> bool {
     let mut services = model.services.values().filter(|service| service.spec.network == network);
-    model.port_configs().values().any(|port| port.network == network && port.takes_more())
+    let mut ports = model.endpoints.values().map(|endpoint| &endpoint.spec);
+    ports.any(|port| port.network == network && port.takes_more())
         || services.any(|service| service.spec.is_allocated())
 }
 

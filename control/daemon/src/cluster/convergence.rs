@@ -17,7 +17,7 @@ use config::Remote;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
 use dataplane::wire::greeting::Greeting;
-use model::{Change, Network};
+use model::objects::{Change, Network};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use protocols::host_stack::ProbeEvent;
 use protocols::snooping::Outgoing;
@@ -154,7 +154,7 @@ impl ConvergenceProbes {
         if self.next_send.is_none_or(|due| due > now) {
             return;
         }
-        let model = context.switch.inventory.model();
+        let model = context.switch.inventory.objects();
         self.pending_probes.retain(|&(host, vni), probe| {
             if probe.next_send > now {
                 return true;
@@ -203,7 +203,7 @@ impl ConvergenceProbes {
         is_host: bool,
     ) -> Option<Outgoing> {
         let segment = switch.plane.tables().port(probe.host).role.segment();
-        let endpoint = switch.inventory.model().residents.get(&(segment, mac));
+        let endpoint = switch.inventory.objects().residents.get(&(segment, mac));
         if !(is_host || endpoint.is_some()) {
             return None;
         }
@@ -224,7 +224,7 @@ impl ConvergenceProbes {
         mac: MacAddr,
         age: Option<Duration>,
     ) -> Option<()> {
-        let mut networks = context.switch.inventory.model().networks.values();
+        let mut networks = context.switch.inventory.objects().networks.values();
         let vni = networks.find(|network| network.host == reply.host)?.vni?.to_u32();
         let (&key, _) = self.pending_probes.iter().find(|&(&(host, probed_vni), probe)| {
             (probed_vni, probe.mac) == (vni, mac) && context.is_peer_port(host, reply.from)
@@ -246,13 +246,13 @@ impl ProbeContext<'_> {
     /// endpoint, without which peers drop this host's packets.
     fn can_probe(&self, network: &Network) -> bool {
         let mut endpoints =
-            self.switch.inventory.model().residents.from(&(network.id, MacAddr::default()));
+            self.switch.inventory.objects().residents.from(&(network.id, MacAddr::default()));
         network.spec.subnets.iter().any(|subnet| subnet.gateway.is_some())
             && endpoints.next().is_some_and(|((segment, _), _)| *segment == network.id)
     }
 
     fn is_peer_port(&self, host: HostId, port: PortId) -> bool {
-        let peers = &self.switch.inventory.model().peers;
+        let peers = &self.switch.inventory.objects().peers;
         let peer = self.view.members.get(&host).and_then(|member| peers.get(&member.name));
         peer.is_some_and(|peer| peer.id == port)
     }

@@ -12,7 +12,7 @@ use cluster::HostId;
 use cluster::raft::view::View;
 use dataplane::pipeline::Egress;
 use dataplane::wire::greeting::Greeting;
-use model::{Network, Peer};
+use model::objects::{Network, Peer};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use protocols::snooping::Outgoing;
 use switch::Switch;
@@ -103,7 +103,7 @@ impl DataPath {
 }
 
 fn peer_of<'s>(switch: &'s Switch, view: &View, host: HostId) -> Option<&'s Peer> {
-    Some(switch.inventory.model().peers.get(&view.members.get(&host)?.name)?)
+    Some(switch.inventory.objects().peers.get(&view.members.get(&host)?.name)?)
 }
 
 /// A probe in one of the peer's cleartext networks. It is addressed to its own source, so a daemon
@@ -117,7 +117,7 @@ fn probe(switch: &Switch, peer: &Peer) -> Option<Outgoing> {
         let frame = Greeting::Hello { to: SNOOPING_MAC }.frame(SNOOPING_MAC);
         Some(Outgoing { host: network.host, to: Some(egress), frame: frame.into() })
     };
-    switch.inventory.model().networks.values().find_map(|network| probe_in(network))
+    switch.inventory.objects().networks.values().find_map(|network| probe_in(network))
 }
 
 #[cfg(test)]

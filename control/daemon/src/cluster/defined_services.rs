@@ -6,8 +6,9 @@
 //! definition arrives. Services from before protocol 2 are handed over in the same way.
 
 use cluster::state::catalog::{CatalogChange, ServiceDefinition};
+use model::objects::Model;
 use model::store::Edit;
-use model::{Model, Origin, Stored};
+use model::{Origin, Stored};
 use serde_json::Value;
 
 use super::ClusterSync;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use cluster::HostId;
 use cluster::records::{EndpointRecord, Records};
-use model::{Model, Origin, PlanError, Stored};
+use model::objects::Model;
+use model::{Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
 use super::state::ClusterState;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use config::service::{BackendTarget, Listener};
-use model::Model;
+use model::objects::Model;
 
 /// The services with a host-mode port, by name.
 #[derive(Debug, Default)]

@@ -12,7 +12,8 @@ use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, Records};
 use cluster::{HostId, Liveness};
 use config::service::BackendTarget;
-use model::{Avoidance, Model};
+use model::Avoidance;
+use model::objects::Model;
 
 use super::data_paths::DataPaths;
 use crate::kind::network_with_vni;

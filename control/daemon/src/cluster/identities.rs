@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use base::cow_map::Map;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::records::{DataRecord, Item, Records};
-use model::Model;
 use model::access::RemoteIdentity;
+use model::objects::Model;
 
 use crate::kind::vni_of;
 
@@ -59,7 +59,6 @@ impl PublishedIdentities {
             questions.map(|record| (record.vni, record.key.clone())).collect();
         let old = &self.model;
         let mut names = BTreeSet::from_iter(changed_keys(&old.endpoints, &model.endpoints));
-        names.extend(changed_keys(old.port_configs(), model.port_configs()));
         let has_new_policy = model
             .networks
             .keys()

@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use model::Model;
+use model::objects::Model;
 
 /// The range from which the managers allocate ports for `published = "auto"`.
 const AUTO_PORT_RANGE: RangeInclusive<u16> = 30_000..=32_767;

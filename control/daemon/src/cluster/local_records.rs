@@ -13,8 +13,9 @@ use config::container::is_label;
 use config::service::BackendTarget;
 use config::{Fingerprint, Selectors};
 use dataplane::ids::MacAddr;
+use model::Origin;
+use model::objects::{Endpoint, Model, Network, Service};
 use model::store::DataKey;
-use model::{Endpoint, Model, Network, Origin, Service};
 
 use super::catalog::is_cluster_owned;
 use super::services::resolved_spec;

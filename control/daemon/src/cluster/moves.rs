@@ -6,9 +6,10 @@ use std::net::IpAddr;
 
 use cluster::ipam::allocator::{AllocRequest, Shortage};
 use cluster::ipam::catalog::{CatalogChange, SHORTAGE_VERSION};
+use config::PortDevice;
 use config::service::BackendTarget;
 use dataplane::ids::MacAddr;
-use model::{Change, Model, Network};
+use model::objects::{Change, Model, Network};
 
 use super::ClusterSync;
 use super::endpoints::storage_key;
@@ -73,9 +74,10 @@ impl VacatedAddresses {
             else {
                 continue;
             };
-            // A vhost-user guest's device is `Memory`.
-            let is_machine =
-                matches!(old.spec.device, config::Device::Existing { .. } | config::Device::Memory);
+            let is_machine = matches!(
+                old.spec.device,
+                PortDevice::Existing { .. } | PortDevice::VhostUser(_) | PortDevice::Memory
+            );
             if is_machine && old.spec.mac.is_some() {
                 let addresses = old.spec.addresses.iter();
                 self.0.extend(

@@ -9,7 +9,8 @@ use cluster::raft::view::View;
 use cluster::state::catalog::CatalogEntry;
 use config::{Driver, NetworkConfig};
 use dataplane::ids::Vni;
-use model::{Model, Network, Origin, Stored};
+use model::objects::{Model, Network};
+use model::{Origin, Stored};
 use serde_json::{Value, json};
 
 use super::ClusterSync;
@@ -62,9 +63,9 @@ impl SharedState {
     /// The cluster's definition of the network `name`; `None` if this host has a local network of
     /// that name that does not match it.
     pub(super) fn cluster_network(&self, model: &Model, name: &str) -> Option<&NetworkDefinition> {
-        let is_joined = model.networks.contains_key(name);
+        let joined = model.networks.get(name);
         self.network_definition(name).filter(|definition| {
-            !is_joined || matches_definition(model.network_config(name), definition)
+            joined.is_none_or(|network| matches_definition(&network.spec, definition))
         })
     }
 
@@ -160,9 +161,8 @@ impl ClusterSync {
             return;
         }
         for old in &old_view.networks {
-            let model = local.model();
-            if model.networks.contains_key(&old.name)
-                && matches_definition(model.network_config(&old.name), old)
+            let joined = local.model().networks.get(&old.name);
+            if joined.is_some_and(|network| matches_definition(&network.spec, old))
                 && self.state.shared.network_definition(&old.name).is_none()
             {
                 self.leave_network(local, &old.name);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cluster::records::EndpointRecord;
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, SegmentId};
-use model::Model;
+use model::objects::Model;
 use serde_json::Value;
 
 use super::endpoints::{EndpointKey, is_imported};

@@ -17,7 +17,8 @@ use cluster::records::{self, FailingBackend};
 use cluster::state::members::Member;
 use config::service::BackendTarget;
 use config::{Configuration, Problem};
-use model::{Model, Origin, Service, Stored};
+use model::objects::{Model, Service};
+use model::{Origin, Stored};
 use serde_json::{Value, json};
 use switch::compile::NextServices;
 
@@ -539,7 +540,7 @@ fn describe_for_log(name: &str, host: &str) -> String {
 pub(super) fn resolved_spec(service: &Service) -> Option<config::Service> {
     let vips = service.vips.clone();
     let ports = service.ports.clone();
-    let spec = config::Service { vips, ports, ..(*service.spec).clone() };
+    let spec = config::Service { vips, ports, ..config::Service::clone(&service.spec) };
     (service.origin != Origin::Cluster).then_some(spec)
 }
 

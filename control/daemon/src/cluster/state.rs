@@ -11,7 +11,8 @@ use cluster::raft::view::View;
 use cluster::{NodeInfo, Thread};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
-use model::{Change, Inventory, Model};
+use model::Inventory;
+use model::objects::{Change, Model};
 
 use super::catalog::Catalog;
 use super::convergence::ConvergenceProbes;
@@ -138,8 +139,8 @@ impl ClusterState {
         // If a peer appears in both lists, the later entry wins: its liveness takes precedence over
         // its tunnel's state.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
-        let Some(plan) = local.switch.inventory.avoid_peers(peers) else { return };
-        let result = local.switch.apply_plan(plan);
+        let Some(plan) = local.switch.inventory.plan_avoidance(peers) else { return };
+        let result = local.switch.execute_plan(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
         }

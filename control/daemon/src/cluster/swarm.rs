@@ -10,7 +10,8 @@ use std::net::{IpAddr, SocketAddr};
 use cluster::state::catalog::{CatalogChange, ServiceDefinition, SwarmObject};
 use config::service::{Listener, PortClaims, protocol_name};
 use dataplane::wire::protocol::TCP;
-use model::{Model, Origin};
+use model::Origin;
+use model::objects::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -206,7 +207,7 @@ impl SharedState {
             // The same service may already exist with a single host as its owner, as it did before
             // cluster protocol version 2.
             let applied_service = model.services.get(&spec.name);
-            let existing_spec = old_spec.or(applied_service.map(|service| &*service.spec));
+            let existing_spec = old_spec.or(applied_service.map(|service| &**service.spec));
             if existing_spec.is_some_and(|existing| !is_same_service(existing, &spec)) {
                 let origin = applied_service.map_or(Origin::Cluster, |service| service.origin);
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 
 use config::service::BackendTarget;
 use ipnet::IpNet;
-use model::{Model, Network, Stored};
+use model::Stored;
+use model::objects::{Model, Network};
 use serde_json::Value;
 
 use super::endpoints::cluster_remotes;

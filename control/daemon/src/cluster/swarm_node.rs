@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::state::ClusterState;
 use crate::reconcile::LocalState;
-use model::Model;
+use model::objects::Model;
 
 #[derive(Default)]
 pub(super) struct SwarmNode {

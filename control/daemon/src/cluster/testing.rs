@@ -9,7 +9,7 @@ use cluster::records::{EndpointRecord, Item, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, Role};
 use config::{CLUSTER_PORT, Fingerprint};
-use model::Model;
+use model::objects::Model;
 use serde_json::json;
 
 use crate::testing::TestDaemon;

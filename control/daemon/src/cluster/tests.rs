@@ -84,7 +84,7 @@ fn member_with_new_address_keeps_its_peer_and_remotes() {
         node.edit_view(|view| {
             (2..).zip(last_octets).for_each(|(host, octet)| move_member(view, host, octet))
         });
-        let addresses = node.model().peers.values().map(|peer| peer.spec.address);
+        let addresses = node.model().peers.values().map(|peer| peer.address);
         assert!(addresses.eq(last_octets.map(|octet| IpAddr::from([192, 0, 2, octet]))));
         assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     }

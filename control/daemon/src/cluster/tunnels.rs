@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use cluster::raft::view::View;
 use dataplane::ids::PortId;
 use dataplane::pipeline::Egress;
-use model::{Avoidance, Model, Network, Peer};
+use model::Avoidance;
+use model::objects::{Model, Network, Peer};
 use pipelines::tables::Role;
 use protocols::host_stack::ProbeEvent;
 use protocols::path_probe::Path;
@@ -71,7 +72,7 @@ impl TunnelMonitor {
     /// Sends the probes that are due. Call it once a second.
     pub(super) fn tick(&mut self, switch: &Switch, view: &View, hosts: &RemoteHosts, now: Instant) {
         if std::mem::take(&mut self.is_outdated) {
-            self.set_paths(monitored_paths(switch.inventory.model(), view, hosts));
+            self.set_paths(monitored_paths(switch.inventory.objects(), view, hosts));
         } else if !self.is_probing && !switch.has_sent_to_peers() {
             return;
         }
@@ -79,7 +80,7 @@ impl TunnelMonitor {
         let mut frames = Vec::new();
         for (path, state) in self.tunnels.values_mut() {
             let tx_packets =
-                tunnel_counter(switch, path.peer.id, |worker| worker.tx_packets.read());
+                tunnel_counter(switch, path.peer().id, |worker| worker.tx_packets.read());
             let was_blocked = state.is_blocked();
             let count = state.tick(tx_packets, now);
             self.is_probing |= count > 0;
@@ -88,7 +89,7 @@ impl TunnelMonitor {
             }
             // Without a next hop or an SA, the probes count as lost.
             if let Ok(egress) = path_egress(switch, path) {
-                let host = path.network.host;
+                let host = path.network().host;
                 let to = Some(egress);
                 let probes = path.short_probes().take(count);
                 frames.extend(probes.map(|frame| Outgoing { host, to, frame: frame.into() }));
@@ -122,7 +123,7 @@ impl TunnelMonitor {
             return false;
         };
         if state.is_blocked() {
-            tracing::info!(name = path.peer.spec.name, "{} tunnel works again", protocol(path));
+            tracing::info!(name = path.peer().spec.name, "{} tunnel works again", protocol(path));
         }
         state.on_answer(now)
     }
@@ -133,7 +134,8 @@ impl TunnelMonitor {
         // A blocked tunnel is probed at every tick, so the scan is skipped if the last tick sent no
         // probes.
         let tunnels = self.tunnels.values().take_while(|_| self.is_probing);
-        tunnels.filter(|(_, state)| state.is_blocked()).map(move |(Path { peer, .. }, _)| {
+        tunnels.filter(|(_, state)| state.is_blocked()).map(move |(path, _)| {
+            let peer = path.peer();
             let vxlan = is_blocked((peer.id, false));
             let esp = is_blocked((peer.id, true));
             (peer.spec.name.clone(), Avoidance::Tunnels { vxlan, esp })
@@ -143,9 +145,10 @@ impl TunnelMonitor {
     fn set_paths(&mut self, paths: Vec<Path>) {
         let mut old_tunnels = std::mem::take(&mut self.tunnels);
         for path in paths {
-            let tunnel_key = (path.peer.id, path.network.spec.is_encrypted());
-            let old_tunnel =
-                old_tunnels.remove(&tunnel_key).filter(|(old, _)| old.peer.spec == path.peer.spec);
+            let tunnel_key = (path.peer().id, path.network().spec.is_encrypted());
+            let is_same =
+                |old: &Peer| old.spec == path.peer().spec && old.address == path.peer().address;
+            let old_tunnel = old_tunnels.remove(&tunnel_key).filter(|(old, _)| is_same(old.peer()));
             self.tunnels
                 .insert(tunnel_key, (path, old_tunnel.map(|(_, state)| state).unwrap_or_default()));
         }
@@ -190,14 +193,14 @@ fn monitored_paths(model: &Model, view: &View, hosts: &RemoteHosts) -> Vec<Path>
         })
     };
     let has_service = |network: &Network| model.services_of(network.id).next().is_some();
-    let mut paths = Path::for_networks(model, has_service, is_monitored);
-    paths.retain(|path| is_monitored(&path.peer));
+    let mut paths = Path::in_networks(model, has_service, is_monitored);
+    paths.retain(|path| is_monitored(path.peer()));
     paths
 }
 
 fn log_blocked(path: &Path) {
-    let name = &path.peer.spec.name;
-    let address = path.peer.spec.address;
+    let name = &path.peer().spec.name;
+    let address = path.peer().address;
     tracing::warn!(
         name, %address,
         "{} tunnel does not answer probes, so the backends behind it are avoided: run `heddle doctor`",
@@ -206,7 +209,7 @@ fn log_blocked(path: &Path) {
 }
 
 fn protocol(path: &Path) -> &'static str {
-    if path.network.spec.is_encrypted() { "ESP" } else { "VXLAN" }
+    if path.network().spec.is_encrypted() { "ESP" } else { "VXLAN" }
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl Daemon {
 
     /// Why a service's failover cannot work on this host, if it has failover and that is so.
     pub fn failover_problem(&self, service: &str) -> Option<FailoverProblem> {
-        let config = self.local.model().service_config(service)?;
+        let config = &self.local.model().services.get(service)?.spec;
         let hosts = config.failover_hosts();
         let own_name = self.member_name();
         let is_member = |host: &&String| {

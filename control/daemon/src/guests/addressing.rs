@@ -18,7 +18,7 @@ const LEASE_TOLERANCE: Duration = Duration::from_secs(2);
 
 impl Attachment {
     fn settings(&self, is_v4: bool) -> Option<Settings> {
-        Settings::of(&self.endpoint, &self.network, is_v4)
+        Settings::of_endpoint(&self.endpoint, &self.network, is_v4)
     }
 }
 

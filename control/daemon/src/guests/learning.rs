@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::ipv6::link_local;
-use model::Network;
+use model::objects::Network;
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::drops::SPOOFED_IP;
 use protocols::guest::discovery::{Discovery, probe};

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
 use dataplane::ids::{MacAddr, PortId};
-use model::{GuestState, Location, Network};
+use model::objects::Network;
+use model::{GuestState, Location};
 use protocols::guest::notice::Notice;
 use protocols::guest::{Event, rarp};
 
@@ -209,9 +210,7 @@ impl Daemon {
     fn moves_to(&self, network: &Network, mac: MacAddr, peer: &str) -> bool {
         let model = self.local.model();
         match model.remotes.get(&(network.id, mac)).map(|remote| &remote.spec.peer) {
-            Some(current) => {
-                current != peer && model.network_config(&network.spec.name).peers.contains(current)
-            }
+            Some(current) => current != peer && network.spec.peers.contains(current),
             None => self.movable_guest(network, mac).is_some(),
         }
     }
@@ -233,11 +232,7 @@ impl Daemon {
         if self.cluster.owns_peer(&name) {
             return Some(Sender::Member(name));
         }
-        model
-            .network_config(&network.spec.name)
-            .peers
-            .contains(&name)
-            .then_some(Sender::StaticPeer(name))
+        network.spec.peers.contains(&name).then_some(Sender::StaticPeer(name))
     }
 }
 

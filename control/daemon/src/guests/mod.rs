@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
-use model::{Endpoint, Guest, GuestState, Model, Network};
+use model::objects::{Endpoint, Model, Network};
+use model::{Guest, GuestState};
 use pipelines::tables::{Features, Port, Role};
 use protocols::guest::notice::Notice;
 use protocols::guest::validation::Validator;

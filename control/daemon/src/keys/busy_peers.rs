@@ -50,7 +50,7 @@ impl BusyPeers {
             return;
         }
         self.sampled_at = now;
-        let totals = switch.inventory.model().peers.values().filter_map(|peer| {
+        let totals = switch.inventory.objects().peers.values().filter_map(|peer| {
             let counters = switch.plane.tunnel_counters(peer.id)?;
             Some((peer.spec.fingerprint?, sum(counters, |worker| worker.tx_packets.read())))
         });

@@ -6,10 +6,11 @@ use std::time::Instant;
 use base::clock::since_epoch;
 use base::host_listeners;
 use config::{Configuration, ObjectValidator};
+use model::objects::{Change, Plan};
 use model::store::Edit;
-use model::{Change, Desired, DrainRecord, Origin, Plan, Skipped, Stored, ipam};
+use model::{Desired, DrainRecord, Origin, Skipped, Stored, ipam};
 use switch::SwitchError;
-use switch::plane::device_location;
+use switch::plane::locate_device;
 
 use super::{ClusterHooks, LocalState};
 use crate::Error;
@@ -99,7 +100,7 @@ impl LocalState {
             Desired::build(file, objects, &self.guest_states, Some(&self.validator));
         let plan = self.plan(cluster, file, &mut desired, &mut skipped).ok()?;
         let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_overridden);
-        if !is_complete || self.switch.inventory.affects_remotes(&plan) {
+        if !is_complete || self.switch.inventory.invalidates_remotes(&plan) {
             return None;
         }
         Some(FullPlan { plan, validator: desired.into_validator(), skipped })
@@ -116,12 +117,12 @@ impl LocalState {
         desired.assign_vnis(&cluster.assigned_vnis());
         desired.set_resolved_names(self.peer_names.resolved.clone());
         desired.add_host_links(&file.outside, skipped);
-        let plan = self.switch.plan(desired)?;
+        let plan = self.switch.plan_all(desired)?;
         if !allocates_used_port(&plan) {
             return Ok(plan);
         }
         desired.exclude_ports(host_listeners::ports());
-        self.switch.plan(desired)
+        self.switch.plan_all(desired)
     }
 
     /// Stores a plan's records and `edits`, then applies the plan. A device's record is written
@@ -139,10 +140,10 @@ impl LocalState {
         for change in &plan.changes {
             match change {
                 Change::EndpointAdded(e) => {
-                    added.extend(device_location(instance, plan.next.model(), e))
+                    added.extend(locate_device(instance, plan.next.objects(), e))
                 }
                 Change::EndpointRemoved(e) => {
-                    removed.extend(device_location(instance, self.model(), e))
+                    removed.extend(locate_device(instance, self.model(), e))
                 }
                 _ => {}
             }
@@ -192,13 +193,13 @@ impl LocalState {
         // hosts drop a new endpoint's packets until they have its record.
         let changes = plan.changes.iter().filter(|change| !change.concerns_service());
         if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
-            cluster.publish_records_of(self, plan.next.model());
+            cluster.publish_records_of(self, plan.next.objects());
         }
         // A change that was requested on this host does not wait for other hosts' records.
         let is_requested =
             !self.model().networks.is_empty() && plan.changes.iter().any(is_local_object);
-        crate::names::update_log_names(self.model(), plan.next.model());
-        let result = self.switch.apply_plan(plan);
+        crate::names::update_log_names(self.model(), plan.next.objects());
+        let result = self.switch.execute_plan(plan);
         self.exit_on_error(result)?;
         if is_requested {
             self.switch.replace_host_rules();
@@ -244,7 +245,7 @@ impl LocalState {
     /// stored.
     fn is_local_drain(&self, plan: &Plan, record: &DrainRecord) -> bool {
         let [current, next] =
-            [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
+            [self.model(), plan.next.objects()].map(|model| model.services.get(&record.service));
         next.or(current).is_none_or(|service| service.origin != Origin::Cluster)
     }
 }

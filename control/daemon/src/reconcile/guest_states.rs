@@ -45,7 +45,7 @@ impl LocalState {
     }
 
     pub(super) fn forget_removed_guests(&mut self) {
-        if self.guest_states.retain_known(self.switch.inventory.model()) {
+        if self.guest_states.retain_known(self.switch.inventory.objects()) {
             self.has_unstored_guest_states = true;
             self.store_guest_states();
         }

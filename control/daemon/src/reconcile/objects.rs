@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use base::clock::since_epoch;
 use config::{Problem, Update};
+use model::objects::Plan;
 use model::store::Edit;
-use model::{Plan, Skipped, Stored};
+use model::{Skipped, Stored};
 
 use super::apply::{FullPlan, allocates_used_port};
 use super::{ClusterHooks, LocalState, ObjectMap};
@@ -67,7 +68,7 @@ impl LocalState {
             return;
         }
         let started = Instant::now();
-        let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
+        let mut plan = Plan::unchanged(self.switch.inventory.clone());
         for (key, new) in remotes {
             let update =
                 Kind::Remote.incremental_update(self.object(Kind::Remote, &key), new.as_ref());
@@ -196,7 +197,7 @@ fn conflict_error(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
 }
 
 fn is_planned(plan: &Plan, kind: Kind, object: &Stored) -> bool {
-    let model = plan.next.model();
+    let model = plan.next.objects();
     match kind {
         Kind::Remote => kind::find_remote(model, object.body()).is_some(),
         _ => kind.origin(model, object.name()).is_some(),

@@ -34,7 +34,7 @@ impl LocalState {
         // The key exchange accepts connections from the addresses that tunnels have followed.
         let mut paths = self.switch.peer_paths().negotiated_paths().values();
         if paths.any(|path| path.destination().is_some())
-            || !self.model().dynamic_peers().is_empty()
+            || self.model().dynamic_peers().next().is_some()
         {
             self.update_key_peers();
         }
@@ -43,10 +43,9 @@ impl LocalState {
 
     fn rx_packets_by_host_name(&self) -> BTreeMap<String, u64> {
         let mut names = BTreeMap::new();
-        for config in self.model().dynamic_peers().values() {
-            let PeerAddress::Name(name) = &config.address else { continue };
-            let peer = self.model().peers.get(&config.name);
-            let counters = peer.and_then(|peer| self.switch.plane.tunnel_counters(peer.id));
+        for peer in self.model().dynamic_peers() {
+            let PeerAddress::Name(name) = &peer.spec.address else { continue };
+            let counters = self.switch.plane.tunnel_counters(peer.id);
             *names.entry(name.clone()).or_default() +=
                 counters.map_or(0, |counters| sum(counters, |worker| worker.rx_packets.read()));
         }

@@ -9,10 +9,11 @@ use base::join_errors;
 use config::{Configuration, OUTSIDE, ObjectValidator};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
+use model::objects::Model;
 use model::store::{State, Store};
-use model::{IdTable, Inventory, ListenerKey, Model, Origin, PlanError, Stored};
+use model::{IdTable, Inventory, ListenerKey, Origin, PlanError, Stored};
 use switch::Switch;
-use switch::plane::{device_location, remove_forgotten};
+use switch::plane::{locate_device, remove_forgotten};
 
 use super::apply::FullPlan;
 use super::records::PluginData;
@@ -100,7 +101,7 @@ impl LocalState {
                     let full_plan = full?;
                     // Inherited cluster objects may not fit the plan, because the previous process
                     // may have had a different configuration.
-                    if !self.drop_unplanned_cluster_objects(full_plan.plan.next.model()) {
+                    if !self.drop_unplanned_cluster_objects(full_plan.plan.next.objects()) {
                         break full_plan;
                     }
                 }
@@ -111,12 +112,12 @@ impl LocalState {
         self.log_skipped_objects();
         plan.next.forget_owners();
         // Keys are negotiated while the devices are opened.
-        self.keys.update(&self.file, plan.next.model(), &self.switch);
+        self.keys.update(&self.file, plan.next.objects(), &self.switch);
         if self.had_only_shared_link() {
-            self.switch.host_network.inherit_networks(plan.next.model());
+            self.switch.host_network.inherit_networks(plan.next.objects());
         }
         if !self.switch.plane.is_taking_over() {
-            self.remove_stale_devices(plan.next.model());
+            self.remove_stale_devices(plan.next.objects());
         }
         self.commit(cluster, plan, &[])?;
         self.log_config_warnings();
@@ -179,7 +180,7 @@ impl LocalState {
         let used_devices = model
             .endpoints
             .values()
-            .filter_map(|e| device_location(self.switch.instance(), model, e));
+            .filter_map(|e| locate_device(self.switch.instance(), model, e));
         let used_devices: HashSet<DeviceLocation> = used_devices.collect();
         for device in self.stored_devices.difference(&used_devices) {
             if self.is_shared_link(device) {

@@ -33,7 +33,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     node.daemon.remove(Kind::Endpoint, "vm").unwrap();
     node.daemon.remove(Kind::Network, "all").unwrap();
     node.daemon.remove(Kind::Network, "ten").unwrap();
-    assert!(node.daemon.switch().inventory.model().uplinks.is_empty());
+    assert!(node.daemon.switch().inventory.objects().uplinks.is_empty());
 }
 
 #[test]

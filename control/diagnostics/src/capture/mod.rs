@@ -14,7 +14,7 @@ use config::FilterError;
 use dataplane::drops::{OVERSIZED, PORT_FAILED, PORT_FULL, Reason};
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use model::Model;
+use model::objects::Model;
 use pipelines::observe::capture::{CaptureSpec, Recording};
 use pipelines::tables::fdb::PortGeneration;
 use pipelines::tables::{Segment, Tables};
@@ -105,7 +105,7 @@ type DeviceDrops = [u64; PORT_DROP_REASONS.len()];
 impl Capture {
     /// Starts the capture on every worker.
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let filter = parse_filter(&[&request.filter], model)?;
         let selected_port = match request.port.as_str() {
             ALL_PORTS => None,
@@ -195,7 +195,7 @@ impl Capture {
         if self.last_tables.as_ref().is_some_and(|last| Arc::ptr_eq(last, &tables)) {
             return;
         }
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let selected = self.selected_port.as_ref().map(|selected| selected.name.clone());
         let is_selected = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
         for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
@@ -248,7 +248,7 @@ impl Capture {
 }
 
 fn find_port(switch: &Switch, name: &str) -> Option<SelectedPort> {
-    let id = switch.inventory.model().port(name)?;
+    let id = switch.inventory.objects().port(name)?;
     let generation = switch.plane.tables().port(id).generation;
     Some(SelectedPort { name: name.to_owned(), id, generation })
 }

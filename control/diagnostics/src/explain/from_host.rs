@@ -9,7 +9,7 @@ use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::protocol;
 use hostnet::{HostSetup, firewall};
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
 use pipelines::packet::proxy_option::{ClientNetwork, ProxyOption};
 
@@ -52,7 +52,7 @@ impl HostKernel<'_> {
         let dnat_to = self.dnat_target(protocol, service);
         let to = dnat_to.unwrap_or(service);
         let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
-        let is_from_gateway = |network: &Arc<model::Network>| {
+        let is_from_gateway = |network: &Arc<model::objects::Network>| {
             network.spec.subnet_of(to.ip()).is_some_and(|subnet| subnet.gateway == Some(*source))
         };
         if dnat_to.is_none() && !self.model.networks.values().any(is_from_gateway) {
@@ -189,6 +189,6 @@ fn firewall_flow(protocol: u8, [client, to]: [SocketAddr; 2]) -> firewall::Flow 
 /// The name of the host's device for a TAP port: the network's Linux bridge if it has one,
 /// otherwise the TAP itself.
 pub(super) fn host_device_name<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
-    let config::Device::Tap { name, .. } = &port.spec.device else { return None };
+    let config::PortDevice::Tap { name, .. } = &port.spec.device else { return None };
     Some(model.networks.get(&port.spec.network)?.spec.bridge().unwrap_or(name))
 }

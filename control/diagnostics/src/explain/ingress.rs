@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use model::{Endpoint, Model, Network, Peer, Underlay, Uplink};
+use model::objects::{Endpoint, Model, Network, Peer};
+use model::{Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
 
@@ -326,7 +327,7 @@ impl<'m> InternalFlow<'m> {
         let no_network_error = || RequestError::NoNetwork(peer.spec.name.clone());
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network_error)?;
         let vni = self.network.vni.ok_or_else(no_network_error)?;
-        let vteps = [peer.spec.address, underlay.address];
+        let vteps = [peer.address, underlay.address];
         let frame =
             vxlan_frame([EXTERNAL_MAC, underlay.mac], vteps, vni, underlay.spec.vxlan_port, inner);
         let frame = frame.ok_or(RequestError::Versions(vteps[0], vteps[1]))?;

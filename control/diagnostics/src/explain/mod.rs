@@ -28,7 +28,7 @@ use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol;
 use hostnet::HostSetup;
-use model::Model;
+use model::objects::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::drops;
 use pipelines::packet::address::Socket;
@@ -111,12 +111,11 @@ impl Simulator {
     /// A snapshot of the running switch.
     pub fn of(switch: &Switch) -> Self {
         let plane = &switch.plane;
-        let model = switch.inventory.model();
+        let model = switch.inventory.objects();
         let active_ports = switch.ports.iter().filter(|(_, port)| port.open_generation().is_some());
         let has_nat_entries = plane.entries_created()[0] > 0;
-        let has_acls =
-            model.networks.keys().any(|name| model.network_config(name).policy.rules.is_some())
-                || model.port_configs().values().any(|port| port.policy.rules.is_some());
+        let has_acls = model.networks.values().any(|network| network.spec.policy.rules.is_some())
+            || model.endpoints.values().any(|endpoint| endpoint.spec.policy.rules.is_some());
         let live = LiveState {
             tables: plane.tables(),
             fdb: Arc::clone(plane.fdb()),
@@ -137,7 +136,7 @@ impl Simulator {
     /// The state of a switch that has just started with a configuration file, with all its ports
     /// active.
     pub fn planned(path: &Path) -> Result<Self, Error> {
-        let model::check::Summary { model, .. } = model::check::check(path)?;
+        let model = model::check::check_file(&config::Configuration::load(path)?, path)?.model;
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
         let active_ports =
             model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();

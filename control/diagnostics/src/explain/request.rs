@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use config::service::BackendTarget;
 use derive_more::Display;
-use model::Model;
+use model::objects::Model;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

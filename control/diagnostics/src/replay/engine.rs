@@ -13,7 +13,7 @@ use dataplane::pipeline::{Pipeline, Verdict};
 use dataplane::port::Port;
 use dataplane::publish::Publication;
 use dataplane::time::{Nanos, Tick};
-use model::Model;
+use model::objects::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::drops;
 use pipelines::observe::filter::Filter;
@@ -95,7 +95,7 @@ impl OfflineEngine {
         let mut engine = Engine::new(switch, pool, rings);
         for network in model.networks.values() {
             engine.attach(network.host, Placement::Host, Arc::default());
-            host_stack.join(network.host, GatewayConfig::of(network));
+            host_stack.join(network.host, GatewayConfig::of_network(network));
         }
         let mut tunnel_counters = Vec::new();
         if let Some(underlay) = &model.underlay {

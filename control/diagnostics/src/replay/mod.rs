@@ -27,7 +27,7 @@ use config::Report;
 use dataplane::ids::PortId;
 use dataplane::port::pcap::{Capture, CaptureError, ReplayClock};
 use dataplane::time::Nanos;
-use model::Model;
+use model::objects::Model;
 use switch::adjacency::PeerPaths;
 use switch::plane::PlaneError;
 use switch::sa::static_keys::{self, StaticSa};

@@ -14,7 +14,7 @@ use dataplane::drops::Reason;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Kind;
 use dataplane::pipeline::Verdict;
-use model::Model;
+use model::objects::Model;
 use pipelines::drops;
 use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::TraceEvent;
@@ -273,10 +273,10 @@ mod tests {
             "heddle.toml",
         );
         let (desired, _) = model::Desired::of(&config.unwrap(), &[]);
-        let plan = model::Inventory::default().plan(&desired, std::time::Duration::ZERO);
+        let plan = model::Inventory::default().plan_all(&desired, std::time::Duration::ZERO);
         let plan = plan.unwrap();
-        let names = Names::of(plan.next.model());
-        let endpoint = &plan.next.model().endpoints["web-1"];
+        let names = Names::of(plan.next.objects());
+        let endpoint = &plan.next.objects().endpoints["web-1"];
         assert_eq!(names.port(endpoint.id), "web-1");
         assert_eq!(names.network(endpoint.segment), "web");
         assert_eq!(names.network_of(endpoint.id).as_deref(), Some("web"));

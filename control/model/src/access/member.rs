@@ -3,15 +3,17 @@
 
 use std::net::IpAddr;
 
-use config::ContainerNames;
 use config::container::{self, is_label, label_alias};
 use config::policy::Selection;
 use config::service::BackendTarget;
+use config::{ContainerNames, Netns};
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::wire::ipv6;
+use ipnet::IpNet;
 
 use super::{RemoteIdentity, remote_key};
-use crate::{Endpoint, MacKey, Model, Remote, Service};
+use crate::objects::{Endpoint, Model, Service};
+use crate::{MacKey, Remote};
 
 /// An endpoint of a network, on any host.
 #[derive(Clone, Copy)]
@@ -25,8 +27,18 @@ pub struct Member<'m> {
 
 #[derive(Clone, Copy)]
 enum Place<'m> {
-    Local(&'m Endpoint),
+    Local(Local<'m>),
     Remote(&'m Remote, Option<&'m RemoteIdentity>),
+}
+
+/// What a [`Member`] needs of a local endpoint.
+#[derive(Clone, Copy)]
+pub(crate) struct Local<'m> {
+    pub(crate) network: &'m str,
+    pub(crate) netns: Option<&'m Netns>,
+    pub(crate) segment: SegmentId,
+    pub(crate) mac: MacAddr,
+    pub(crate) addresses: &'m [IpNet],
 }
 
 impl Model {
@@ -35,7 +47,7 @@ impl Model {
         let start = (segment, MacAddr::default());
         let locals = self.residents.from(&start).take_while(move |(key, _)| key.0 == segment);
         let remotes = self.remotes.from(&start).take_while(move |(key, _)| key.0 == segment);
-        let locals = locals.map(|(_, endpoint)| Member::local(self, endpoint));
+        let locals = locals.map(|(_, endpoint)| Member::of_endpoint(self, endpoint));
         locals.chain(remotes.map(|(_, remote)| Member::remote(self, remote)))
     }
 
@@ -48,7 +60,7 @@ impl Model {
     }
 
     /// The endpoints behind a service, with those that drain.
-    pub fn backends_of<'m>(&'m self, service: &'m Service) -> impl Iterator<Item = Member<'m>> {
+    pub fn backends_of(&self, service: &Service) -> impl Iterator<Item = Member<'_>> {
         let segment = service.segment;
         service.targets().filter_map(move |target| {
             self.member((segment, self.address_owner(segment, target)?.mac))
@@ -57,7 +69,7 @@ impl Model {
 
     fn member(&self, key: MacKey) -> Option<Member<'_>> {
         match self.residents.get(&key) {
-            Some(endpoint) => Some(Member::local(self, endpoint)),
+            Some(endpoint) => Some(Member::of_endpoint(self, endpoint)),
             None => self.remotes.get(&key).map(|remote| Member::remote(self, remote)),
         }
     }
@@ -65,16 +77,26 @@ impl Model {
 
 impl<'m> Member<'m> {
     /// An endpoint of this host.
-    pub fn local(model: &'m Model, endpoint: &'m Endpoint) -> Self {
-        let spec = &endpoint.spec;
-        let names = model.container(&spec.name).map(|container| &container.names);
-        Self {
-            model,
-            name: &spec.name,
-            aliases: &spec.aliases,
-            names,
-            place: Place::Local(endpoint),
-        }
+    pub fn of_endpoint(model: &'m Model, endpoint: &'m Endpoint) -> Self {
+        let Endpoint { segment, spec, addresses, mac, .. } = endpoint;
+        let local = Local {
+            network: &spec.network,
+            netns: endpoint.netns(),
+            segment: *segment,
+            mac: *mac,
+            addresses,
+        };
+        Self::of_local(model, &spec.name, &spec.aliases, local)
+    }
+
+    pub(crate) fn of_local(
+        model: &'m Model,
+        name: &'m str,
+        aliases: &'m [String],
+        local: Local<'m>,
+    ) -> Self {
+        let names = model.container(name).map(|container| &container.names);
+        Self { model, name, aliases, names, place: Place::Local(local) }
     }
 
     /// An endpoint of another host.
@@ -139,11 +161,11 @@ impl<'m> Member<'m> {
         let learned =
             self.model.learned_addresses(self.name).filter(move |_| self.peer().is_none());
         let (addresses, mac) = match self.place {
-            Place::Local(endpoint) => (&endpoint.addresses, endpoint.mac),
-            Place::Remote(remote, _) => (&remote.addresses, remote.mac),
+            Place::Local(endpoint) => (endpoint.addresses, endpoint.mac),
+            Place::Remote(remote, _) => (remote.addresses.as_slice(), remote.mac),
         };
         let unlisted = learned.chain([ipv6::link_local(mac)]).map(IpAddr::V6);
-        addresses.iter().map(ipnet::IpNet::addr).chain(unlisted)
+        addresses.iter().map(IpNet::addr).chain(unlisted)
     }
 
     /// Whether it is selected by a rule of an endpoint whose [project](Self::project) is
@@ -180,7 +202,7 @@ impl<'m> Member<'m> {
             }
             Place::Local(endpoint) => match self.model.container(self.name) {
                 Some(container) => container.is_multihomed,
-                None => self.model.in_same_netns(endpoint).nth(1).is_some(),
+                None => self.model.in_netns(endpoint.netns).nth(1).is_some(),
             },
         }
     }
@@ -188,7 +210,7 @@ impl<'m> Member<'m> {
     /// Whether its rules identify the clients of published ports by their addresses.
     pub fn identifies_clients(&self) -> bool {
         match self.place {
-            Place::Local(endpoint) => !self.model.effective_policy(endpoint).is_basic(),
+            Place::Local(endpoint) => !self.model.policy_of(self.name, endpoint.network).is_basic(),
             Place::Remote(_, identity) => {
                 identity.is_some_and(|identity| identity.identifies_clients)
             }

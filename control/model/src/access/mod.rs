@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 use config::policy::{Policy, Subject};
-use config::{Container, ContainerNames};
+use config::{Container, ContainerNames, Outside};
 use dataplane::ids::SegmentId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Endpoint, Model, Network};
+use crate::objects::{Endpoint, Model, Network};
 
 pub use effective::EffectivePolicy;
+pub(crate) use member::Local;
 pub use member::Member;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -57,27 +58,31 @@ pub(crate) fn remote_key(remote: &config::Remote) -> (String, String) {
 impl Model {
     /// The container of a local endpoint, if its engine has described it.
     pub fn container(&self, endpoint: &str) -> Option<&Arc<Container>> {
-        self.port_config(endpoint)?.container.as_ref()
+        self.endpoints.get(endpoint)?.spec.container.as_ref()
     }
 
     /// An endpoint's own policy.
     pub fn endpoint_policy(&self, endpoint: &str) -> Option<&Arc<Policy>> {
-        Some(&self.port_config(endpoint)?.policy).filter(|policy| !policy.is_unset())
+        Some(&self.endpoints.get(endpoint)?.spec.policy).filter(|policy| !policy.is_unset())
     }
 
     /// A network's policy.
     pub fn network_policy(&self, network: &str) -> Option<&Arc<Policy>> {
-        Some(&self.network_config(network).policy).filter(|policy| !policy.is_unset())
+        Some(&self.networks.get(network)?.spec.policy).filter(|policy| !policy.is_unset())
     }
 
     /// An endpoint's policy together with its network's.
     pub fn effective_policy(&self, endpoint: &Endpoint) -> EffectivePolicy {
-        if endpoint.is_host_port() {
+        self.policy_of(&endpoint.spec.name, &endpoint.spec.network)
+    }
+
+    pub(crate) fn policy_of(&self, endpoint: &str, network: &str) -> EffectivePolicy {
+        if Outside::is_host_port(endpoint) {
             return EffectivePolicy::default();
         }
         EffectivePolicy {
-            endpoint: self.endpoint_policy(&endpoint.spec.name).cloned(),
-            network: self.network_policy(&endpoint.spec.network).cloned(),
+            endpoint: self.endpoint_policy(endpoint).cloned(),
+            network: self.network_policy(network).cloned(),
         }
     }
 
@@ -135,7 +140,7 @@ impl Model {
         endpoint: &Endpoint,
         selectors: impl Iterator<Item = &'s String>,
     ) -> Option<RemoteIdentity> {
-        let member = Member::local(self, endpoint);
+        let member = Member::of_endpoint(self, endpoint);
         if member.names().is_none() && !member.identifies_clients() && !member.has_labels() {
             return None;
         }

@@ -4,7 +4,7 @@ use config::service::BackendTarget;
 use config::{Configuration, Io, ParentKind, Subnet};
 
 use super::{Warning, links};
-use crate::{Endpoint, Model, Network};
+use crate::objects::{Endpoint, Model, Network};
 
 /// The warnings about a file's cards, links and VIPs. `model` is the file's plan.
 pub fn file_warnings(file: &Configuration, model: &Model) -> Vec<Warning> {
@@ -29,13 +29,13 @@ pub fn file_warnings(file: &Configuration, model: &Model) -> Vec<Warning> {
 }
 
 fn missing_lan_key(model: &Model, card: &Endpoint) -> Option<Warning> {
-    let config::Port { name, network, device, .. } = &card.spec;
+    let config::PortConfig { name, network, device, lan, .. } = &*card.spec;
     let mut mirrors = model.endpoints.values().filter_map(|other| other.spec.mirror.as_ref());
-    if model.is_lan_port(name) || mirrors.any(|mirror| mirror.port == *name) {
+    if *lan || mirrors.any(|mirror| mirror.port == *name) {
         return None;
     }
     let spec = &model.networks.get(network)?.spec;
-    let learns = model.has_lan_port(network) || model.network_config(network).learning;
+    let learns = model.has_lan_port(network) || spec.learning;
     let problem = if spec.anti_spoof {
         let device = device.name()?;
         format!("frames from {device} are dropped as spoofed, unless they are from {}", card.mac)

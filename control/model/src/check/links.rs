@@ -4,7 +4,8 @@ use config::{Fingerprint, PeerAddress, Sa, UnknownNeighbor};
 use dataplane::ids::Mtu;
 
 use super::Warning;
-use crate::{Model, Network, Origin, Peer};
+use crate::Origin;
+use crate::objects::{Model, Network, Peer};
 
 /// One warning for each reason why an overlay passes nothing to or from a peer. `sas` are the
 /// static SAs.
@@ -13,9 +14,7 @@ pub fn link_warnings(model: &Model, sas: &[Sa]) -> Vec<Warning> {
     for network in overlays(model) {
         warnings
             .extend(peers_of(model, network).filter_map(|peer| missing_keys(network, peer, sas)));
-        warnings.extend(
-            peers_of(model, network).filter_map(|peer| missing_address(model, network, peer)),
-        );
+        warnings.extend(peers_of(model, network).filter_map(|peer| missing_address(network, peer)));
         warnings.extend(missing_peers(model, network));
         warnings.extend(dropped_neighbors(model, network));
     }
@@ -55,20 +54,19 @@ fn missing_keys(network: &Network, peer: &Peer, sas: &[Sa]) -> Option<Warning> {
     Some(Warning::new("peer", name, problem, fix))
 }
 
-fn missing_address(model: &Model, network: &Network, peer: &Peer) -> Option<Warning> {
-    let config = model.dynamic_peers().get(&peer.spec.name)?;
-    (config.address == PeerAddress::Any && !network.spec.is_encrypted()).then(|| {
+fn missing_address(network: &Network, peer: &Peer) -> Option<Warning> {
+    (peer.spec.address == PeerAddress::Any && !network.spec.is_encrypted()).then(|| {
         let name = &network.spec.name;
         let problem =
             format!("it has no address, so the cleartext network {name} does not reach it");
-        Warning::new("peer", &config.name, problem, "set its `address`, or encrypt the network")
+        Warning::new("peer", &peer.spec.name, problem, "set its `address`, or encrypt the network")
     })
 }
 
 /// The peers of a cluster join a network by themselves, so only those of the file are proposed.
 fn missing_peers(model: &Model, network: &Network) -> Option<Warning> {
     let name = &network.spec.name;
-    let learns = model.has_lan_port(name) || model.network_config(name).learning;
+    let learns = model.has_lan_port(name) || network.spec.learning;
     if !learns || peers_of(model, network).next().is_some() {
         return None;
     }
@@ -101,7 +99,7 @@ fn allocated_vni(model: &Model, network: &Network) -> Option<Warning> {
 
 /// An explicit `mtu` shows that the limit is known.
 fn small_mtu(model: &Model, network: &Network) -> Option<Warning> {
-    let config::Network { name, mtu, overlay, .. } = &network.spec;
+    let config::NetworkConfig { name, mtu, overlay, .. } = &*network.spec;
     if !model.has_lan_port(name) || !(*overlay)?.derives_mtu || *mtu >= Mtu::ETHERNET {
         return None;
     }

@@ -5,11 +5,11 @@ use crate::testing::{WEB_NETWORK, port};
 
 const FULL_CONFIG: &str = include_str!("../../../config/src/tests/full.toml");
 
-fn check_text(text: &str) -> Result<Summary, Report> {
+fn check_text(text: &str) -> Result<CheckedFile, Report> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     std::fs::write(&path, text).unwrap();
-    check(&path)
+    check_file(&Configuration::load(&path)?, &path)
 }
 
 #[test]
@@ -46,7 +46,8 @@ fn check_summarises_networks_ports_and_the_underlay() {
     let text = without_addresses.replace("\"10.0.9.64/26\"", "\"10.0.9.9/32\"");
     let report = check_text(&text).unwrap_err().to_string();
     assert!(report.contains("no address is left in 10.0.9.9/32"), "{report}");
-    assert_eq!(check(Path::new("/nonexistent")).unwrap_err().problems[0].kind, Kind::Unreadable);
+    let report = Configuration::load(Path::new("/nonexistent")).unwrap_err();
+    assert_eq!(report.problems[0].kind, Kind::Unreadable);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 
 use crate::access::Member;
-use crate::{Endpoint, Model, Service};
+use crate::objects::{Endpoint, Model, Service};
 
 /// A valid setting that is unlikely to work.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub fn obsolete_warnings(model: &Model) -> Vec<String> {
 /// The name of each network with an ACL and a named bridge, and a warning that the kernel forwards
 /// between the bridge's devices.
 pub fn bridge_acl_warnings(model: &Model) -> impl Iterator<Item = (&str, String)> {
-    let networks = model.network_configs.values();
+    let networks = model.networks.values().map(|network| &network.spec);
     networks.filter(|network| network.policy.rules.is_some()).filter_map(|network| {
         let name = &*network.name;
         let bridge = network.bridge()?;
@@ -74,9 +74,9 @@ pub fn bridge_acl_warnings(model: &Model) -> impl Iterator<Item = (&str, String)
 /// `peers`.
 pub fn unresolved_references(model: &Model) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (network, keys) in model.network_configs.iter() {
-        for peer in keys.peers.iter().filter(|peer| !model.peers.contains_key(*peer)) {
-            warnings.push(format!("no peer is named `{peer}`: it is not in network {network} yet"));
+    for (name, network) in model.networks.iter() {
+        for peer in network.spec.peers.iter().filter(|peer| !model.peers.contains_key(*peer)) {
+            warnings.push(format!("no peer is named `{peer}`: it is not in network {name} yet"));
         }
     }
     let networks =
@@ -158,7 +158,7 @@ pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> V
 
 /// The subjects of a rule of `policy` that name nothing. `owner` is the endpoint that has the
 /// policy, unless its network has.
-pub fn unknown_subjects(
+pub fn unmatched_subjects(
     model: &Model,
     segment: SegmentId,
     owner: Option<&Endpoint>,
@@ -167,7 +167,7 @@ pub fn unknown_subjects(
 ) -> Vec<String> {
     let is_unknown = |subject: &&Subject| match (policy.selection(subject), subject) {
         (Some(selection), _) => !model.members_of(segment).any(|member| {
-            let project = owner.map_or(member, |owner| Member::local(model, owner)).project();
+            let project = owner.map_or(member, |owner| Member::of_endpoint(model, owner)).project();
             member.matches(&selection, project) == Some(true)
         }),
         (None, Subject::Name(name)) => !is_known(model, segment, name),

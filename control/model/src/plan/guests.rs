@@ -10,7 +10,8 @@ use config::{Parent, PortConfig};
 use super::error::PlanError;
 use super::planner::Planner;
 use crate::desired::DesiredGuest;
-use crate::{Desired, Endpoint, Guest};
+use crate::objects::Endpoint;
+use crate::{Desired, Guest};
 
 impl Planner<'_> {
     /// Excludes the addresses of guests that are elsewhere from local allocation.
@@ -35,7 +36,7 @@ impl Planner<'_> {
     fn plan_guest(&mut self, desired: &Desired, guest: &DesiredGuest) -> Option<Guest> {
         let DesiredGuest { config, is_standby, .. } = guest.clone();
         let endpoint = Arc::clone(self.next.model.endpoints.get(&config.name)?);
-        let network = &Arc::clone(self.next.model.network_config(&config.network));
+        let network = &Arc::clone(&self.next.model.networks.get(&config.network)?.spec);
         let mac = if is_standby { config.guest_mac(network) } else { endpoint.mac };
         let has_ipv4 = config.addresses.iter().any(|address| address.ip.is_ipv4())
             || endpoint.addresses.iter().any(|net| net.addr().is_ipv4());
@@ -50,15 +51,21 @@ impl Planner<'_> {
         {
             let mut endpoint = Endpoint::clone(&endpoint);
             endpoint.addresses.insert(0, net.into());
-            let port = Arc::clone(self.next.model.port_config(&config.name)?);
-            self.next.model.insert_endpoint(Arc::new(endpoint), port);
+            self.next.model.insert_endpoint(Arc::new(endpoint));
             self.next.ipam.mark_remote_address(&network.name, net.addr().into(), true);
         }
         let mut learned_addresses = state.learned_addresses;
         learned_addresses
             .retain(|ip| !is_standby && self.keep_learned(&network.name, (*ip).into()));
-        let spec = config.as_ref().into();
-        Some(Guest { spec, config, mac, is_standby, uses_lan_dhcp, learned_addresses })
+        #[expect(deprecated, reason = "the field is released")]
+        Some(Guest {
+            spec: config.as_ref().into(),
+            config,
+            mac,
+            is_standby,
+            uses_lan_dhcp,
+            learned_addresses,
+        })
     }
 
     /// Whether a guest keeps a learned address, which is then excluded from allocation.

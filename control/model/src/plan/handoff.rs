@@ -3,7 +3,8 @@
 use dataplane::ids::{PortId, SegmentId};
 
 use crate::id_table::{IdTable, Owner};
-use crate::{Ids, Inventory, Model};
+use crate::objects::Model;
+use crate::{Ids, Inventory};
 
 impl Inventory {
     /// Exports the port and segment ID assignments for the new process in a hot restart.
@@ -32,9 +33,7 @@ pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, 
         uplink.trunk.segments().map(|(id, tagging)| (Owner::Vlan(&uplink.device, tagging), id))
     });
     non_lan_networks
-        .map(|network| {
-            (Owner::of_network_segment(model.network_config(&network.spec.name)), network.id)
-        })
+        .map(|network| (Owner::of_network_segment(&network.spec), network.id))
         .chain(uplink_segments)
 }
 
@@ -77,11 +76,11 @@ mod tests {
         let id_table_json = serde_json::to_string(&old.export_ids()).unwrap();
         let next = Inventory::default().with_ids(serde_json::from_str(&id_table_json).unwrap());
         let mut next = apply_config(&next, &toml, &["a", "d"]);
-        assert_eq!(next.model(), old.model());
+        assert_eq!(next.objects(), old.objects());
 
         // Later objects get the same free IDs and generations as in the old process.
         next.forget_owners();
         let [old, next] = [old, next].map(|inventory| apply_config(&inventory, &toml, &["c"]));
-        assert_eq!(next.model(), old.model());
+        assert_eq!(next.objects(), old.objects());
     }
 }

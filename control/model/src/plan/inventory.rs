@@ -11,8 +11,10 @@ use dataplane::ids::{PortId, SegmentId, Vni};
 use super::planner::Planner;
 use super::published::{AllocatedPorts, ListenerKey, PublishedRecord};
 use crate::ipam::{self, Ipam};
+use crate::objects::{Change, Model};
+use crate::released::model::ModelView;
 use crate::service::{DrainRecord, Drains};
-use crate::{Change, Desired, IdError, Ids, Link, Model, PlanError, VniRecord};
+use crate::{Desired, IdError, Ids, Link, PlanError, VniRecord};
 
 /// The model, with the allocators of its IDs and addresses.
 #[derive(Debug, Clone, Default)]
@@ -30,12 +32,14 @@ pub struct Inventory {
     pub(crate) has_fallback_mac: bool,
     /// The state of the underlay's device that this inventory was planned for.
     pub(crate) link: Link,
+    pub(crate) released: ModelView,
 }
 
 /// The transition from one inventory to the next. It takes effect once `records`, `vnis`, `drains`
 /// and `published` are stored. Then `next` replaces the inventory, and the `retired` IDs are
 /// released when no worker uses them any more.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Plan {
     /// The resulting inventory.
     pub next: Inventory,
@@ -60,6 +64,13 @@ pub struct Retired {
     pub segments: Vec<SegmentId>,
     /// Port IDs of endpoints, uplinks, peers, the underlay and gateways.
     pub ports: Vec<PortId>,
+}
+
+impl Plan {
+    /// The plan that keeps `inventory` as it is.
+    pub fn unchanged(inventory: Inventory) -> Self {
+        Self { next: inventory, ..Self::default() }
+    }
 }
 
 impl Inventory {
@@ -90,7 +101,7 @@ impl Inventory {
     }
 
     /// The current model.
-    pub fn model(&self) -> &Model {
+    pub fn objects(&self) -> &Model {
         &self.model
     }
 
@@ -128,25 +139,34 @@ impl Inventory {
     /// # Errors
     ///
     /// Every address, ID or port that can't be allocated, and every conflict.
-    pub fn plan(&self, desired: &Desired, now: Duration) -> Result<Plan, Vec<PlanError>> {
-        self.plan_with_link(desired, &Link::default(), now)
+    pub fn plan_all(&self, desired: &Desired, now: Duration) -> Result<Plan, Vec<PlanError>> {
+        self.plan_all_with_link(desired, &Link::default(), now)
     }
 
-    /// Like [`Inventory::plan`], with `link` as the state of the underlay's device.
-    pub fn plan_with_link(
+    /// Like [`Inventory::plan_all`], with `link` as the state of the underlay's device.
+    pub fn plan_all_with_link(
         &self,
         desired: &Desired,
         link: &Link,
         now: Duration,
     ) -> Result<Plan, Vec<PlanError>> {
         // Start with an empty model, and keep only the allocators' state.
-        let Self { ids, ipam, vnis, drains, published_ports, .. } = self.clone();
+        let Self { ids, ipam, vnis, drains, published_ports, released, .. } = self.clone();
         let avoided_peers = self.model.avoided_peers.clone();
         let lan_state = self.model.lan_state.clone();
         let model = Model { avoided_peers, lan_state, ..Model::default() };
         let link = link.clone();
-        let mut next =
-            Self { model, ids, ipam, vnis, drains, published_ports, link, ..Self::default() };
+        let mut next = Self {
+            model,
+            ids,
+            ipam,
+            vnis,
+            drains,
+            published_ports,
+            link,
+            released,
+            ..Self::default()
+        };
         if desired.keeps_remotes {
             next.copy_remotes(self);
         }

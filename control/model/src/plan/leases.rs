@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use config::{Family, NetworkConfig, PortConfig};
 use ipnet::IpNet;
@@ -38,7 +37,7 @@ impl Planner<'_> {
         let Inventory { model, ipam, .. } = &self.next;
         let mut unused_leases = Vec::new();
         for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
-            let spec = model.network_configs.get(network).map(Arc::as_ref);
+            let spec = model.networks.get(network).map(|network| &*network.spec);
             let kept_addresses = self.leased_ips.entry(lease.owner.clone()).or_default();
             let is_yielded = ipam.is_yielded(network, address);
             let keeps_lease = if let Some(name) = service::service_of_owner(&lease.owner) {
@@ -99,7 +98,8 @@ impl Planner<'_> {
     pub(super) fn allocate_addresses(&mut self, port: &PortConfig) {
         for family in [Family::V4, Family::V6] {
             let leased_addresses = self.leased_ips.get(&port.name).into_iter().flatten();
-            let network = self.next.model.network_configs.get(&port.network).into_iter();
+            let network =
+                self.next.model.networks.get(&port.network).map(|it| &it.spec).into_iter();
             let mut subnets =
                 network.flat_map(|network| &network.subnets).map(|subnet| subnet.prefix);
             let Some(subnet) = subnets.find(|subnet| has_family(std::iter::once(subnet), family))
@@ -122,7 +122,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
-        let Some(network) = self.next.model.network_configs.get(&spec.network) else { return };
+        let Some(network) = self.next.model.networks.get(&spec.network) else { return };
+        let network = &network.spec;
         let owner = service::lease_owner(&spec.name);
         let kept_vips = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
         for result in

@@ -11,8 +11,9 @@ use super::inventory::Inventory;
 use super::planner::{Planner, map_changes};
 use crate::id_table::Owner;
 use crate::ipam::Ipam;
+use crate::objects::{Change, Network, Plan};
 use crate::overlay::{Link, Peer, Remote, Underlay, VniRecord};
-use crate::{AddressIndex, Change, Desired, Network, Origin, Plan, PlanError};
+use crate::{AddressIndex, Desired, Origin, PlanError};
 
 /// The first automatic VNI. Lower ones are left for explicit configuration.
 const FIRST_VNI: u32 = 4096;
@@ -22,7 +23,7 @@ const MAX_FRAGMENTED_LEN: u16 = 65_000;
 impl Inventory {
     /// Whether a plan removes or reconfigures a network or a peer that has remotes, so that those
     /// must be validated and planned again.
-    pub fn affects_remotes(&self, plan: &Plan) -> bool {
+    pub fn invalidates_remotes(&self, plan: &Plan) -> bool {
         let has_remotes =
             |network: &Network| self.remote_counts.keys().any(|(_, id)| *id == network.id);
         plan.changes.iter().any(|change| match change {
@@ -163,7 +164,7 @@ impl Planner<'_> {
         let has_ipv6 = spec.subnets.iter().any(|subnet| !subnet.is_v4());
         let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
-        let has_fragmented = self.old.network_config(&spec.name).fragment;
+        let has_fragmented = old.is_some_and(|old| old.fragment);
         let old = old.filter(|_| underlay.spec.mtu.is_none() && !has_fragmented);
         // The previous MTU is kept only if these settings are unchanged: enabling encryption, for
         // example, must lower it.
@@ -263,14 +264,15 @@ impl Planner<'_> {
         for (origin, config) in &desired.peers {
             let name = &config.name;
             let Some(&id) = peer_ids.get(&**name) else { continue };
-            let address = config.address.ip().unwrap_or_else(|| {
-                self.next.model.dynamic_peers.insert(name.clone(), Arc::new(config.clone()));
-                self.dynamic_address(desired, config, &mut used_addresses)
-            });
+            let address = config
+                .address
+                .ip()
+                .unwrap_or_else(|| self.dynamic_address(desired, config, &mut used_addresses));
             let segments = self.next.peer_segments(id, name);
             let generation = self.next.ids.generation(id);
-            let peer = Peer { id, generation, origin: *origin, spec: config.at(address), segments };
-            self.next.model.peers.insert(name.clone(), Arc::new(peer));
+            let peer =
+                Peer { id, generation, origin: *origin, spec: config.clone(), address, segments };
+            self.next.model.insert_peer(Arc::new(peer));
         }
     }
 
@@ -290,7 +292,7 @@ impl Planner<'_> {
             }
             _ => &[],
         };
-        let old_address = self.old.peers.get(&peer.name).map(|old| old.spec.address);
+        let old_address = self.old.peers.get(&peer.name).map(|old| old.address);
         let old_address = old_address.filter(|address| candidates.contains(address));
         let address = old_address.into_iter().chain(candidates.iter().copied()).find(|address| {
             address.is_ipv4() == own.is_ipv4() && *address != own && used_addresses.insert(*address)

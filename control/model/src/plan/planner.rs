@@ -13,7 +13,8 @@ use pipelines::tables::trunk::{Trunk, TrunkError};
 use super::handoff::{port_owners, segment_owners};
 use super::inventory::{Inventory, Plan, Retired};
 use crate::id_table::Owner;
-use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, uplink};
+use crate::objects::{Endpoint, Model, Network};
+use crate::{Desired, IdError, Origin, PlanError, Uplink, uplink};
 
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
@@ -128,14 +129,14 @@ impl<'a> Planner<'a> {
             vni: self.next.vnis.get(name).copied(),
             trunk,
             origin,
-            spec: (&config).into(),
             host: gateway_port,
             host_generation: self.next.ids.generation(gateway_port),
             gateway_mac: config.gateway_mac(),
             publishes,
+            spec: Arc::new(config),
         };
-        self.plan.records.extend(self.next.ipam.configure_network(&config));
-        self.next.model.insert_network(network, config);
+        self.plan.records.extend(self.next.ipam.configure_network(&network.spec));
+        self.next.model.insert_network(network);
         Some(())
     }
 
@@ -194,7 +195,7 @@ impl<'a> Planner<'a> {
         let addresses = self.take_leased_ips(port);
         let remotes = &self.next.model.remotes;
         let ips = || addresses.iter().map(IpNet::addr);
-        let seed = self.next.model.network_config(&port.network).mac_seed(ips(), &port.name);
+        let seed = network.spec.mac_seed(ips(), &port.name);
         let derive_mac = |attempt| config::derive_mac(ips(), &seed, attempt);
         let is_remote = |mac| remotes.contains_key(&(segment, mac));
         let mut claim_mac = |mac| used_macs.insert((network.host, mac));
@@ -222,9 +223,9 @@ impl<'a> Planner<'a> {
         let Some(id) = self.assign_port_id(&port.name, owner, old_id) else { return };
         self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive_mac(0);
         let generation = self.next.ids.generation(id);
-        let spec = port.as_ref().into();
+        let spec = Arc::clone(port);
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
-        self.next.model.insert_endpoint(Arc::new(endpoint), Arc::clone(port));
+        self.next.model.insert_endpoint(Arc::new(endpoint));
     }
 
     /// Retires every port and segment ID that the old model uses and the new one does not.

@@ -153,7 +153,7 @@ mod tests {
     }
 
     fn published_ports(inventory: &Inventory, service: &str) -> Vec<u16> {
-        let ports = &inventory.model().services[service].ports;
+        let ports = &inventory.objects().services[service].ports;
         ports.iter().map(|port| port.published.unwrap().port.unwrap()).collect()
     }
 
@@ -186,7 +186,7 @@ mod tests {
             [WEB_NETWORK, &auto_service, &service_toml("b", &format!("'{range}:{range}'"))].concat()
         };
         let inventory = inventory_of(&with_range("20000-32766"));
-        let services = &inventory.model().services;
+        let services = &inventory.objects().services;
         assert_eq!(services["a"].ports[0].host_ports().unwrap().to_string(), "127.0.0.1:32767");
         assert!(affects_port_allocation(&services["b"].spec));
         let error = plan_error(&inventory, &with_range("20000-40000"));
@@ -200,10 +200,10 @@ mod tests {
         let tcp_ports = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
         desired_state
             .exclude_ports(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
-        let plan = Inventory::default().plan(&desired_state, secs(0)).unwrap();
+        let plan = Inventory::default().plan_all(&desired_state, secs(0)).unwrap();
         assert_eq!(published_ports(&plan.next, "a")[0], 31_067);
         desired_state.exclude_ports(tcp_ports.collect());
-        let errors = Inventory::default().plan(&desired_state, secs(0)).unwrap_err();
+        let errors = Inventory::default().plan_all(&desired_state, secs(0)).unwrap_err();
         assert_eq!(errors, [PlanError::NoPort { service: "a".to_owned() }]);
     }
 }

@@ -16,8 +16,9 @@ use super::leases::assignable_address;
 use super::planner::{Planner, map_changes};
 use super::published;
 use crate::ipam::{self, Ipam};
-use crate::service::{DrainRecord, Drains, Service, has_timed_out, service_drains};
-use crate::{Change, Desired, Inventory, Origin, Plan, PlanError};
+use crate::objects::{Change, Plan, Service};
+use crate::service::{DrainRecord, Drains, has_timed_out, service_drains};
+use crate::{Desired, Inventory, Origin, PlanError};
 
 /// Updates a service's entries in `drains`, or removes them if `service` is `None`. Returns the
 /// records to store.
@@ -48,7 +49,7 @@ pub(crate) fn update_drains(
 impl Inventory {
     /// Plans the end of the drains that have timed out; `None` if there are none. The cost is
     /// proportional to the number of draining backends.
-    pub fn plan_drain_timeouts(&self, now: Duration) -> Option<Plan> {
+    pub fn plan_expired_drains(&self, now: Duration) -> Option<Plan> {
         let service_names = self.drains.keys().map(|(service, _)| service.clone()).collect();
         self.change_status(&service_names, |service| {
             for status in &mut service.standings {
@@ -68,10 +69,10 @@ impl Inventory {
         service: &config::Service,
         now: Duration,
     ) -> Result<Vec<IpAddr>, PlanError> {
-        let Some(network) = self.model.network_configs.get(&service.network) else {
+        let Some(network) = self.model.networks.get(&service.network) else {
             return Ok(Vec::new());
         };
-        let results = allocate_vips(&mut self.ipam.clone(), service, network, &[], now);
+        let results = allocate_vips(&mut self.ipam.clone(), service, &network.spec, &[], now);
         let to_address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
         let results: Result<_, _> = results.into_iter().map(to_address).collect();
         results.map_err(|source| PlanError::from_ipam(&lease_owner(&service.name), source))
@@ -79,7 +80,7 @@ impl Inventory {
 
     /// Plans an update of the backends' health in `services`, as `is_failing` reports it; `None` if
     /// nothing changes.
-    pub fn plan_backend_health(
+    pub fn plan_health(
         &self,
         services: &BTreeSet<String>,
         is_failing: impl Fn(&str, &BackendTarget) -> Option<bool>,
@@ -94,7 +95,7 @@ impl Inventory {
 
     /// Plans marking all backends of the named services as failing, and ending the drains of their
     /// removed backends; `None` if nothing changes.
-    pub fn fail_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
+    pub fn plan_failed_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
             for status in &mut service.standings {
                 status.is_failing = true;
@@ -149,7 +150,7 @@ impl Planner<'_> {
         old: Option<&Arc<Service>>,
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&config.network)?;
-        let spec = &self.next.model.with_selected_backends(network.id, &config.spec);
+        let spec = &self.next.model.with_selected_backends(network.id, config);
         let mut leased = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
         // VIPs are in the configured order, or else in the order of the subnets.
         let position = |net: &IpNet| spec.vips.iter().position(|vip| *vip == net.addr());
@@ -171,7 +172,6 @@ impl Planner<'_> {
         let spec = Arc::clone(spec);
         let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.next.model.insert_service(Arc::clone(&service));
-        self.next.model.service_configs.insert(config.name.clone(), Arc::clone(config));
         Some(service)
     }
 }

@@ -17,7 +17,8 @@ use super::planner::Planner;
 use super::{published, service};
 use crate::access::{RemoteIdentity, remote_key};
 use crate::ipam::Lease;
-use crate::{Change, Endpoint, Inventory, Origin, Peer, Plan, PlanError, Remote, Service};
+use crate::objects::{Change, Endpoint, Peer, Plan, Service};
+use crate::{Inventory, Origin, PlanError, Remote};
 
 impl Inventory {
     /// Plans an update that [`ObjectValidator::apply`](config::ObjectValidator::apply) has
@@ -73,13 +74,14 @@ impl Plan {
         remote: &config::Remote,
         body: &serde_json::Value,
     ) -> Option<Self> {
+        self.next.released.clear();
         let model = &mut self.next.model;
         if let Some(identity) = RemoteIdentity::from_body(body) {
             model.access_index.remotes.insert(remote_key(remote), identity);
         }
         if self.changes.is_empty() {
             let network = model.networks.get(&remote.network)?;
-            let mac = remote.mac_in(model.network_config(&remote.network));
+            let mac = remote.mac_in(&network.spec);
             let new = Arc::clone(model.remotes.get(&(network.id, mac))?);
             self.changes.push(Change::RemoteChanged { old: Arc::clone(&new), new });
         }
@@ -121,22 +123,18 @@ impl Planner<'_> {
         if !model.dynamic_peers.is_empty() {
             return None;
         }
-        let with_ip = |peer: &config::PeerConfig| Some(peer.at(peer.address.ip()?));
-        let old = transpose_lookup(old.map(with_ip))?;
-        let new = transpose_lookup(new.map(with_ip))?;
-        let (old, new) = (old.as_ref(), new.as_ref());
         let underlay = model.underlay.as_ref()?;
-        let fits_underlay = |peer: &config::Peer| {
-            let same_family = peer.address.is_ipv4() == underlay.address.is_ipv4();
-            same_family && peer.address != underlay.address
+        let address = transpose_lookup(new.map(|peer| peer.address.ip()))?;
+        let fits_underlay = |address: IpAddr| {
+            address.is_ipv4() == underlay.address.is_ipv4() && address != underlay.address
         };
         let has_other_peers = model.peers.len() > usize::from(old.is_some());
-        if !has_other_peers || !new.is_none_or(fits_underlay) {
+        if !has_other_peers || !address.is_none_or(fits_underlay) {
             return None;
         }
-        match (old, new) {
-            (None, Some(new)) => self.add_peer(new),
-            (Some(old), Some(new)) => {
+        match (old, new.zip(address)) {
+            (None, Some((new, address))) => self.add_peer(new, address),
+            (Some(old), Some((new, address))) => {
                 let old_peer = model.peers.get(&old.name)?;
                 // If the peer loses its fingerprint, its remotes in encrypted networks may become
                 // invalid.
@@ -144,7 +142,10 @@ impl Planner<'_> {
                 if loses_fingerprint && !old_peer.segments.is_empty() {
                     return None;
                 }
-                self.change_peer(old_peer, Peer { spec: new.clone(), ..(**old_peer).clone() });
+                self.change_peer(
+                    old_peer,
+                    Peer { spec: new.clone(), address, ..(**old_peer).clone() },
+                );
                 Some(())
             }
             (Some(old), None) => self.remove_peer(old),
@@ -152,14 +153,14 @@ impl Planner<'_> {
         }
     }
 
-    fn add_peer(&mut self, spec: &config::Peer) -> Option<()> {
+    fn add_peer(&mut self, spec: &config::PeerConfig, address: IpAddr) -> Option<()> {
         let next = &mut self.next;
         let id = next.ids.allocate_port().ok()?;
         let generation = next.ids.generation(id);
         let origin = Origin::Api;
         let segments = next.peer_segments(id, &spec.name);
-        let peer = Arc::new(Peer { id, generation, origin, spec: spec.clone(), segments });
-        next.model.peers.insert(spec.name.clone(), Arc::clone(&peer));
+        let peer = Arc::new(Peer { id, generation, origin, spec: spec.clone(), address, segments });
+        next.model.insert_peer(Arc::clone(&peer));
         self.plan.changes.push(Change::PeerAdded(peer));
         Some(())
     }
@@ -175,7 +176,7 @@ impl Planner<'_> {
 
     /// Plans the removal of a peer; `None` if it still has remote endpoints, which needs a full
     /// plan.
-    fn remove_peer(&mut self, spec: &config::Peer) -> Option<()> {
+    fn remove_peer(&mut self, spec: &config::PeerConfig) -> Option<()> {
         let peer = self.next.model.peers.remove(&spec.name)?;
         if !peer.segments.is_empty() {
             return None;
@@ -201,7 +202,7 @@ impl Planner<'_> {
     fn remove_remote(&mut self, spec: &config::Remote) -> Option<Arc<Remote>> {
         let Inventory { model, ipam, .. } = &mut self.next;
         let network = self.old.networks.get(&spec.network)?;
-        let mac = spec.mac_in(self.old.network_config(&spec.network));
+        let mac = spec.mac_in(&network.spec);
         let remote = model.remotes.remove(&(network.id, mac))?;
         model.whereabouts.remove_remote(&remote);
         model.access_index.remotes.remove(&remote_key(spec));
@@ -257,8 +258,7 @@ impl Planner<'_> {
         self.allocate_addresses(port);
         let addresses = self.take_leased_ips(port);
         let ips = || addresses.iter().map(|net| net.addr());
-        let network_config = self.old.network_config(&port.network);
-        let mac = port.mac.unwrap_or_else(|| network_config.default_mac(ips, &port.name));
+        let mac = port.mac.unwrap_or_else(|| network.spec.default_mac(ips, &port.name));
         let next = &mut self.next;
         let key = (network.id, mac);
         let is_mac_taken =
@@ -270,10 +270,10 @@ impl Planner<'_> {
         let generation = next.ids.generation(id);
         let segment = network.id;
         let origin = Origin::Api;
-        let spec = port.as_ref().into();
+        let spec = Arc::clone(port);
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         let endpoint = Arc::new(endpoint);
-        next.model.insert_endpoint(Arc::clone(&endpoint), Arc::clone(port));
+        next.model.insert_endpoint(Arc::clone(&endpoint));
         self.plan.changes.push(Change::EndpointAdded(endpoint));
         Some(())
     }
@@ -288,10 +288,9 @@ impl Planner<'_> {
             return Some(());
         }
         let model = &mut self.next.model;
-        let config = Arc::clone(new);
-        let old = model.remove_endpoint(&config.name)?;
-        let new = Arc::new(Endpoint { spec: config.as_ref().into(), ..(*old).clone() });
-        model.insert_endpoint(Arc::clone(&new), config);
+        let old = model.remove_endpoint(&new.name)?;
+        let new = Arc::new(Endpoint { spec: Arc::clone(new), ..(*old).clone() });
+        model.insert_endpoint(Arc::clone(&new));
         self.plan.changes.push(Change::EndpointChanged { old, new });
         Some(())
     }
@@ -311,13 +310,11 @@ impl Planner<'_> {
     /// published ports are chosen without regard to the host's sockets.
     fn plan_service_step(
         &mut self,
-        old_config: Option<&Arc<config::ServiceConfig>>,
-        new_config: Option<&Arc<config::ServiceConfig>>,
+        old: Option<&Arc<config::ServiceConfig>>,
+        new: Option<&Arc<config::ServiceConfig>>,
     ) -> Option<()> {
-        let [old, new] = [old_config, new_config].map(|config| config.map(|config| &config.spec));
         let old_service =
             transpose_lookup(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
-        let old_keys = old.and_then(|spec| self.next.model.service_configs.remove(&spec.name));
         for spec in old_service.iter().map(|old_service| &old_service.spec).chain(new) {
             let network = self.old.networks.get(&spec.network)?;
             let other_services =
@@ -331,23 +328,20 @@ impl Planner<'_> {
         if old.into_iter().chain(new).any(|spec| published::affects_port_allocation(spec)) {
             let others = self.next.model.services.clone();
             let specs = others.values().map(|service| &service.spec).chain(new);
-            let specs = Vec::from_iter(specs.map(|spec| &**spec));
+            let specs = Vec::from_iter(specs.map(|spec| &*spec.spec));
             self.allocate_published_ports(&specs, &BTreeSet::new());
         }
         if let Some(old_service) = &old_service {
             self.release_vips(old_service, new);
         }
         let new_service =
-            transpose_lookup(new_config.map(|spec| self.add_service(spec, old_service.as_ref())))?;
+            transpose_lookup(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
         if let Some(spec) = new.or(old) {
             let drains = &mut self.next.drains;
             self.plan.drains = service::update_drains(drains, &spec.name, new_service.as_deref());
         }
         self.plan.changes.extend(match (old_service, new_service) {
-            (Some(old), Some(new)) => {
-                let is_changed = old != new || old_keys.as_ref() != new_config;
-                is_changed.then_some(Change::ServiceChanged { old, new })
-            }
+            (Some(old), Some(new)) => (old != new).then_some(Change::ServiceChanged { old, new }),
             (old, new) => old.map(Change::ServiceRemoved).or(new.map(Change::ServiceAdded)),
         });
         Some(())
@@ -378,11 +372,12 @@ impl Planner<'_> {
     }
 
     /// Releases the VIPs that the service's `next` version does not keep.
-    fn release_vips(&mut self, service: &Service, next: Option<&Arc<config::Service>>) {
+    fn release_vips(&mut self, service: &Service, next: Option<&Arc<config::ServiceConfig>>) {
         let name = &service.spec.network;
         let owner = service::lease_owner(&service.spec.name);
-        let next =
-            next.filter(|spec| spec.network == *name).zip(self.old.network_configs.get(name));
+        let next = next
+            .filter(|spec| spec.network == *name)
+            .zip(self.old.networks.get(name).map(|network| &network.spec));
         for vip in BTreeSet::from_iter(service.vips.iter().copied()) {
             let kept_vips = self.leased_ips.entry(owner.clone()).or_default();
             if service.spec.host.is_some() {

@@ -10,17 +10,15 @@ use config::{Family, ObjectValidator, Outside, Step};
 use dataplane::ids::{SegmentId, Vni};
 use ipnet::IpNet;
 
-use crate::address_index::EndpointRef;
 use crate::desired::{Desired, Skipped};
-use crate::diff::Change;
-use crate::endpoint::Endpoint;
 use crate::id_table::IdTable;
 use crate::ipam::{AddressBlock, Ipam};
 use crate::overlay::{MacKey, Remote};
-use crate::plan::inventory::Plan;
 use crate::plan::published::ListenerKey;
-use crate::service::{BackendStatus, Service};
-use crate::{Inventory, Link, Model, PlanError, ipam};
+use crate::{
+    BackendStatus, Change, Endpoint, EndpointRef, Inventory, Link, Model, Plan, PlanError, Service,
+    ipam,
+};
 
 #[doc(hidden)]
 impl Model {
@@ -160,7 +158,7 @@ impl Inventory {
         self.with_ids(table)
     }
 
-    #[deprecated = "use `plan_drain_timeouts`"]
+    #[deprecated = "use `plan_expired_drains`"]
     pub fn pass(&self, now: Duration) -> Option<crate::Plan> {
         self.plan_drain_timeouts(now)
     }
@@ -174,7 +172,7 @@ impl Inventory {
         self.free_vips(service, now)
     }
 
-    #[deprecated = "use `plan_backend_health`"]
+    #[deprecated = "use `plan_health`"]
     pub fn judge(
         &self,
         services: &BTreeSet<String>,
@@ -184,7 +182,6 @@ impl Inventory {
     }
 
     #[deprecated = "use `plan_update`"]
-    #[expect(deprecated, reason = "it has had two names")]
     pub fn step(&self, step: &Step, now: Duration) -> Result<Option<crate::Plan>, Vec<PlanError>> {
         self.plan_incremental(step, now)
     }
@@ -215,7 +212,7 @@ impl crate::plan::inventory::Inventory {
         self.set_local_blocks(blocks)
     }
 
-    #[deprecated = "use `plan_with_link`"]
+    #[deprecated = "use `plan_all_with_link`"]
     pub fn plan_over(
         &self,
         desired: &crate::Desired,

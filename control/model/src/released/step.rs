@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use config::{Access, PortConfig, Selectors, Step, Update};
 
-use super::ModelViews;
-use crate::{Change, Inventory, Plan, PlanError};
+use crate::{Change, Inventory, Plan, PlanError, objects};
 
 #[doc(hidden)]
 impl Inventory {
@@ -19,13 +18,13 @@ impl Inventory {
         let mut update = Update::from(step);
         if let Update::Endpoint { old, new } = &mut update {
             for port in old.iter_mut().chain(new).map(Arc::make_mut) {
-                let Some(current) = self.model.port_config(&port.name) else { continue };
-                port.selectors = current.selectors.clone();
-                port.lan = current.lan;
-                port.is_guest = current.is_guest;
+                let Some(current) = self.model.endpoints.get(&port.name) else { continue };
+                port.selectors = current.spec.selectors.clone();
+                port.lan = current.spec.lan;
+                port.is_guest = current.spec.is_guest;
             }
         }
-        self.plan_update(&update, now)
+        Ok(self.plan_update(&update, now)?.map(Plan::from))
     }
 }
 
@@ -36,12 +35,15 @@ impl Plan {
         match step {
             Step::Endpoint { new: Some(_), .. } if body["lan"] == true => None,
             Step::Endpoint { new: Some(port), .. } => {
-                let current = PortConfig::clone(self.next.model.port_config(&port.name)?);
+                let current = PortConfig::clone(&self.next.model.endpoints.get(&port.name)?.spec);
                 let mut config = Access::from_json(body).with_rest(current);
                 config.selectors = Selectors::from_json(body);
                 self.with_port_config(config)
             }
-            Step::Remote { new: Some(remote), .. } => self.with_identity(remote, body),
+            Step::Remote { new: Some(remote), .. } => {
+                let before = self.next.model.clone();
+                self.complete(&before).with_identity(remote, body).map(Self::from)
+            }
             _ => Some(self),
         }
     }
@@ -51,7 +53,7 @@ impl Plan {
         if self.next.model.selectors_of(endpoint) == selectors.as_slice() {
             return Some(self);
         }
-        let mut config = PortConfig::clone(self.next.model.port_config(endpoint)?);
+        let mut config = PortConfig::clone(&self.next.model.endpoints.get(endpoint)?.spec);
         config.selectors = selectors;
         self.with_port_config(config)
     }
@@ -60,16 +62,18 @@ impl Plan {
     /// plan is needed, because a service lists one of its selectors.
     fn with_port_config(mut self, config: PortConfig) -> Option<Self> {
         let model = &mut self.next.model;
-        if **model.port_config(&config.name)? == config {
+        if *model.endpoints.get(&config.name)?.spec == config {
             return Some(self);
         }
         if model.has_alias_backend(&config.network, config.selectors.as_slice()) {
             return None;
         }
-        let new = model.remove_endpoint(&config.name)?;
-        model.insert_endpoint(Arc::clone(&new), Arc::new(config));
-        model.released = ModelViews::default();
+        let old = model.remove_endpoint(&config.name)?;
+        let new = Arc::new(objects::Endpoint { spec: Arc::new(config), ..(*old).clone() });
+        model.insert_endpoint(Arc::clone(&new));
+        self.next.released.clear();
         if self.changes.is_empty() {
+            let new = super::project(&new);
             self.changes.push(Change::EndpointChanged { old: Arc::clone(&new), new });
         }
         Some(self)

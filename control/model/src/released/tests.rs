@@ -1,13 +1,15 @@
-//! The released methods give the same plans as those that heddle uses.
-#![expect(deprecated, reason = "these methods are what is tested")]
+//! The released methods and views give the same values as those that heddle uses.
 
 use std::sync::Arc;
 
-use config::{ConfigFile, Configuration, GatewayMode, Port, PortConfig, Step, Update};
+use config::service::BackendTarget;
+use config::{ConfigFile, Configuration, Device, GatewayMode, Port, PortConfig, Step, Update};
 use serde_json::{Value, json};
 
-use crate::testing::{WEB_NETWORK, inventory_of, port, secs};
-use crate::{Desired, Inventory, Stored};
+use crate::access::Member;
+use crate::check::{check, check_file, unresolved_references};
+use crate::testing::{WEB_NETWORK, desired, inventory_of, link, plan, port, secs};
+use crate::{Desired, Endpoint, Inventory, Model, Stored};
 
 #[test]
 fn config_file_is_planned_with_all_its_keys() {
@@ -59,9 +61,124 @@ fn step_with_its_body_is_planned_like_an_update_and_like_everything() {
         for other in [released, full] {
             assert_eq!(other.next.model(), plan.next.model());
             assert_eq!(other.next.model().access(), plan.next.model().access());
-            assert_eq!(other.changes, plan.changes);
+            assert_eq!(other.complete(inventory.objects()).changes, plan.changes);
         }
         inventory = plan.next;
         old = new;
     }
+}
+
+/// Each kind of object, with a key that its released form lacks.
+const LATER_KEYS: &str = r#"
+[underlay]
+device = "eth0"
+
+[[network]]
+name = "web"
+driver = "bridge"
+subnets = ["10.0.9.0/24"]
+gateway_mode = "routed"
+
+[[port]]
+network = "web"
+name = "a"
+kind = "memory"
+acl = "allow out to internet"
+dhcp_server = true
+
+[[port]]
+network = "web"
+name = "vm"
+kind = "guest"
+vhost_user = "server"
+
+[[peer]]
+name = "b"
+address = "b.example"
+
+[[service]]
+network = "web"
+name = "www"
+vip = "10.0.9.200"
+ports = [80]
+backends = ["a"]
+forwarding = "direct"
+"#;
+
+#[test]
+fn views_show_the_objects_and_convert_back() {
+    let inventory = inventory_of(LATER_KEYS);
+    let objects = inventory.objects();
+    let model = inventory.model();
+    assert_eq!(**model, *objects);
+    assert_eq!(model.networks["web"].complete(objects), *objects.networks["web"]);
+    assert_eq!(model.peers["b"].complete(objects), *objects.peers["b"]);
+    assert_eq!(model.services["www"].complete(objects), *objects.services["www"]);
+    for (name, kind) in [("a", "memory"), ("vm", "guest")] {
+        let view = &model.endpoints[name];
+        let endpoint = &objects.endpoints[name];
+        assert_eq!(view.complete(objects), **endpoint);
+        assert_eq!((view.spec.device.clone(), model.kind_of(view)), (Device::Memory, kind));
+        assert_eq!(model.residents[&endpoint.mac_key().unwrap()], *view);
+        assert_eq!(model.effective_policy(view), objects.effective_policy(endpoint));
+        let addresses = Member::of_endpoint(objects, endpoint).addresses();
+        assert!(Member::local(model, view).addresses().eq(addresses));
+    }
+    assert!(objects.endpoints["vm"].spec.device.vhost_user().is_some());
+    assert!(model.endpoints_of("web").eq(model.endpoints.values()));
+
+    let service = &model.services["www"];
+    let owner = model.address_owner(service.segment, &BackendTarget::named("a")).unwrap();
+    assert_eq!(owner.endpoint, Some(&*model.endpoints["a"]));
+    assert!(model.backed_here(&model.endpoints["a"]).eq([service]));
+    assert!(
+        model.weighted_backends(service).eq(objects.weighted_backends(&objects.services["www"]))
+    );
+}
+
+#[test]
+fn plans_convert_back_and_their_views_share_what_is_unchanged() {
+    let changed = LATER_KEYS.replace("routed", "nat").replace("dhcp_server = true", "");
+    let mut inventory = Inventory::default();
+    for text in [LATER_KEYS, &changed, ""] {
+        let old_guest = inventory.model().endpoints.get("vm").cloned();
+        let expected = plan(&inventory, text);
+        let released = inventory.plan_with_link(&desired(text, &[]), &link(), secs(0)).unwrap();
+        let model = released.next.model();
+        assert_eq!(Model::diff(inventory.model(), model), released.changes);
+        assert_eq!(model.endpoints, Model::from(expected.next.objects()).endpoints);
+        if let Some((old, new)) = old_guest.as_ref().zip(model.endpoints.get("vm")) {
+            assert!(Arc::ptr_eq(old, new));
+        }
+        assert_eq!(released.complete(inventory.objects()).changes, expected.changes);
+        inventory = expected.next;
+    }
+}
+
+#[test]
+fn each_change_to_the_public_fields_reaches_the_functions() {
+    let mut model = inventory_of(LATER_KEYS).model().clone();
+    for alias in ["first", "second"] {
+        let mut endpoint = Endpoint::clone(&model.endpoints["a"]);
+        endpoint.spec.aliases = vec![alias.to_owned()];
+        model.endpoints.insert("a".to_owned(), Arc::new(endpoint));
+        let spec = &(*model).endpoints["a"].spec;
+        assert_eq!(spec.aliases, [alias]);
+        assert!(spec.dhcp_server);
+        assert_eq!(model.clone(), model);
+    }
+    assert!(unresolved_references(&model).is_empty());
+    model.endpoints.remove("a");
+    assert_eq!(unresolved_references(&model).len(), 1);
+    model.underlay = None;
+    assert_eq!(model.port("eth0"), None);
+}
+
+#[test]
+fn summary_is_printed_like_the_checked_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, LATER_KEYS).unwrap();
+    let checked = check_file(&Configuration::load(file.path()).unwrap(), file.path()).unwrap();
+    assert_eq!(check(file.path()).unwrap().to_string(), checked.to_string());
+    assert!(check("/nonexistent".as_ref()).is_err());
 }

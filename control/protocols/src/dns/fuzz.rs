@@ -24,8 +24,8 @@ const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets 
 
 static TEST_ZONES: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
     let config = Configuration::parse(CONFIG, "names").unwrap_or_default();
-    let plan = Inventory::default().plan(&Desired::of(&config, &[]).0, Duration::ZERO);
-    let model = plan.map(|plan| plan.next.model().clone()).unwrap_or_default();
+    let plan = Inventory::default().plan_all(&Desired::of(&config, &[]).0, Duration::ZERO);
+    let model = plan.map(|plan| plan.next.objects().clone()).unwrap_or_default();
     (Zones::of(&model), model.networks.values().map(|network| network.id).collect())
 });
 

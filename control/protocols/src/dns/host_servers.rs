@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use base::host_listeners::udp_listeners;
 use base::privileges::PrivilegedHelper;
-use config::Network;
+use config::NetworkConfig;
 use dataplane::wire::protocol;
-use model::Model;
+use model::objects::Model;
 
 use super::DNS_PORT;
 
@@ -50,7 +50,7 @@ impl HostServers {
     /// gateways.
     pub(super) fn find(
         &mut self,
-        network: &Network,
+        network: &NetworkConfig,
         client: IpAddr,
         model: &Model,
         helper: &PrivilegedHelper,

@@ -66,7 +66,7 @@ pub use zone::{NameMatch, SrvTarget, Zones, list};
 
 use base::descriptor_store::DescriptorStore;
 use base::privileges::{PrivilegedHelper, SandboxProfile, confine};
-use model::{Change, Model};
+use model::objects::{Change, Model};
 
 use gateway_channel::DnsClientEnd;
 use netns_listeners::NetnsListeners;
@@ -179,7 +179,7 @@ impl DnsServer {
     }
 
     /// Sends configuration changes to the DNS thread. `model` is the state after the changes.
-    pub fn follow(&self, changes: Vec<Change>, model: &Model) {
+    pub fn update(&self, changes: Vec<Change>, model: &Model) {
         self.send_command(Command::Update(changes, Box::new(model.clone())));
     }
 

@@ -12,7 +12,7 @@ use config::container::PODMAN_PREFIX;
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 use mio::Registry;
-use model::{Change, Endpoint};
+use model::objects::{Change, Endpoint};
 use netdev::netns::{self, Identity, Netns, identity_of};
 
 use super::access::DnsAccess;
@@ -177,7 +177,7 @@ impl NetnsListeners {
         client: IpAddr,
     ) -> Vec<SegmentId> {
         let endpoints_in_netns = || {
-            zones.network(segment).filter(|network| network.spec.anti_spoof)?;
+            zones.network_of(segment).filter(|network| network.spec.anti_spoof)?;
             let client_endpoint =
                 zones.model().address_owner(segment, &BackendTarget::Address(client, None))?;
             let spec = &client_endpoint.endpoint?.spec;
@@ -385,11 +385,11 @@ impl NetnsListeners {
             let wanted = namespaces.entry(id).or_default();
             wanted.paths.extend(candidate.paths);
             wanted.scope.extend(
-                candidate.scope.into_iter().filter(|segment| zones.network(*segment).is_some()),
+                candidate.scope.into_iter().filter(|segment| zones.network_of(*segment).is_some()),
             );
             wanted.has_engine |= candidate.has_engine;
         }
-        let spec_of = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec);
+        let spec_of = |segment: &SegmentId| zones.network_of(*segment).map(|network| &network.spec);
         namespaces.retain(|_, Wanted { paths, scope, has_engine }| {
             scope.sort_by_key(|segment| spec_of(segment).map(|spec| &spec.name));
             scope.dedup();

@@ -215,7 +215,7 @@ impl Server {
         match command {
             Command::Update(changes, model) => {
                 changes.iter().for_each(|change| self.listeners.apply(change));
-                self.zones.follow(changes, *model);
+                self.zones.update(changes, *model);
                 self.retry_held_queries(now);
             }
             Command::SetIncomplete(vnis) => {

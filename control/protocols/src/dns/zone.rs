@@ -8,7 +8,8 @@ use std::sync::Arc;
 use config::service::{BackendTarget, Mode};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
-use model::{Avoidance, BackendEligibility, Change, Endpoint, Model, Network, Remote, Service};
+use model::objects::{Change, Endpoint, Model, Network, Service};
+use model::{Avoidance, BackendEligibility, Remote};
 
 /// The prefix of the name that resolves to all backends of a service, whatever its mode.
 pub(super) const TASKS_PREFIX: &str = "tasks.";
@@ -19,6 +20,7 @@ pub struct Zones {
     model: Model,
     zones: HashMap<SegmentId, Zone>,
     segments_by_port: HashMap<PortId, SegmentId>,
+    pub(crate) released: crate::released::NetworkViews,
 }
 
 #[derive(Default)]
@@ -65,16 +67,17 @@ impl Zones {
         let remotes = model.remotes.values().cloned().map(Change::RemoteAdded);
         let changes = networks.chain(services).chain(endpoints).chain(remotes);
         let mut zones = Self::default();
-        zones.follow(changes, model.clone());
+        zones.update(changes, model.clone());
         zones
     }
 
     /// Updates the name index with configuration changes. `model` is the state after the changes.
-    pub fn follow(&mut self, changes: impl IntoIterator<Item = Change>, model: Model) {
+    pub fn update(&mut self, changes: impl IntoIterator<Item = Change>, model: Model) {
         for change in changes {
             self.apply(change);
         }
         self.model = model;
+        self.released = Default::default();
     }
 
     /// The segment of the network whose host stack port is `host`.
@@ -82,12 +85,16 @@ impl Zones {
         self.segments_by_port.get(&host).copied()
     }
 
-    pub(super) fn model(&self) -> &Model {
+    pub(crate) fn model(&self) -> &Model {
         &self.model
     }
 
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+        self.zones.values().filter_map(|zone| zone.network.as_ref())
+    }
+
     /// The network of a segment.
-    pub fn network(&self, segment: SegmentId) -> Option<&Arc<Network>> {
+    pub fn network_of(&self, segment: SegmentId) -> Option<&Arc<Network>> {
         self.zones.get(&segment)?.network.as_ref()
     }
 
@@ -121,7 +128,7 @@ impl Zones {
     /// Whether heddle is authoritative for an address's reverse lookup: the address is in a network
     /// of `scope` that has no parent device, and so is not bridged to a physical LAN.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
-        let networks = scope.iter().filter_map(|segment| self.network(*segment));
+        let networks = scope.iter().filter_map(|segment| self.network_of(*segment));
         let mut parentless_networks = networks.filter(|network| network.spec.parent.is_none());
         parentless_networks.any(|network| network.spec.subnet_of(address).is_some())
     }
@@ -129,7 +136,7 @@ impl Zones {
     /// The upstream resolvers of the first network in `scope` that is not internal and has any.
     /// `None` disables forwarding; `Some(None)` selects the host's resolvers.
     pub fn upstreams(&self, scope: &[SegmentId]) -> Option<Option<Arc<[SocketAddr]>>> {
-        let networks = scope.iter().filter_map(|segment| self.network(*segment));
+        let networks = scope.iter().filter_map(|segment| self.network_of(*segment));
         let egress_networks = networks.filter(|network| !network.spec.internal);
         let mut upstreams = egress_networks.map(|network| network.spec.dns.upstreams.clone());
         upstreams.find(|addresses| addresses.as_ref().is_none_or(|addresses| !addresses.is_empty()))

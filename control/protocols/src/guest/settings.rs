@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
-use model::{Endpoint, Network};
+use model::objects::{Endpoint, Network};
 
 /// How long addresses are valid, and when a guest renews them, in seconds. A guest so keeps them
 /// for a day while heddle is down.
@@ -34,7 +34,7 @@ pub struct Settings {
 
 impl Settings {
     /// The settings of a guest's endpoint; `None` if it has no address of this IP version.
-    pub fn of(endpoint: &Endpoint, network: &Network, is_v4: bool) -> Option<Self> {
+    pub fn of_endpoint(endpoint: &Endpoint, network: &Network, is_v4: bool) -> Option<Self> {
         let addresses = endpoint.addresses.iter().filter(|net| net.addr().is_ipv4() == is_v4);
         let addresses: Vec<_> = addresses.copied().collect();
         let first = *addresses.first()?;

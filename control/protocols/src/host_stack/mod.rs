@@ -61,7 +61,7 @@ pub use control_messages::{MembershipEvent, ProbeEvent};
 pub use network::HealthWatch;
 
 use base::privileges::{SandboxProfile, confine};
-use model::Network;
+use model::objects::Network;
 
 use crate::dns::gateway_channel::DnsClientEnd;
 use crate::health::CheckPaths;
@@ -89,7 +89,7 @@ pub struct GatewayConfig {
 
 impl GatewayConfig {
     /// The configuration for a network: the gateway address of every subnet that has one.
-    pub fn of(network: &Network) -> Self {
+    pub fn of_network(network: &Network) -> Self {
         let addresses = network.spec.subnets.iter().filter_map(|subnet| {
             let gateway = subnet.gateway?;
             Some(IpNet::new_assert(gateway, subnet.prefix.prefix_len()))

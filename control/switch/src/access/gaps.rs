@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use model::access::Member;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ impl Switch {
 
     /// The gaps of all containers with rules. It lists the devices in each one's namespace.
     pub fn confinement_gaps(&self) -> Vec<Gap> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let mut gaps = self.rule_mistakes();
         gaps.extend(self.unenforced_rules().iter().cloned());
         let mut visited = HashSet::new();
@@ -55,7 +55,7 @@ impl Switch {
             if !policy.has_rules() {
                 continue;
             }
-            let member = Member::local(model, endpoint);
+            let member = Member::of_endpoint(model, endpoint);
             let network = network_name(model, endpoint);
             let mut add = |problem: String, fix: &str| {
                 gaps.insert(Gap {
@@ -114,7 +114,7 @@ impl Switch {
 
     /// The mistakes in the rules of all endpoints, and of their networks.
     fn rule_mistakes(&self) -> BTreeSet<Gap> {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         let zones = &Zones::new(model, &self.peers.paths.host_addresses);
         let mut gaps = BTreeSet::new();
         let mut add = |owner: &str, mistakes: Vec<Mistake>| {
@@ -127,7 +127,7 @@ impl Switch {
             let Some(network) = model.networks.get(&endpoint.spec.network) else { continue };
             let mistakes_in =
                 |policy, endpoint| RuleList { model, zones, network, endpoint, policy }.mistakes();
-            let container = Member::local(model, endpoint).container_name();
+            let container = Member::of_endpoint(model, endpoint).container_name();
             if let Some(policy) = model.endpoint_policy(&endpoint.spec.name) {
                 add(container, mistakes_in(policy, Some(endpoint)));
             }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use config::policy::{AccessRule, Direction, Policy, Subject, Zone};
 use model::access::EffectivePolicy;
-use model::check::unknown_subjects;
-use model::{Endpoint, Model, Network};
+use model::check::unmatched_subjects;
+use model::objects::{Endpoint, Model, Network};
 use pipelines::tables::policy::Ranges;
 use protocols::dns::RESOLVER_ADDRESS;
 
@@ -58,7 +58,7 @@ impl RuleList<'_> {
             Some((name, meant))
         })?;
         let unknown =
-            unknown_subjects(self.model, self.network.id, self.endpoint, self.policy, rule);
+            unmatched_subjects(self.model, self.network.id, self.endpoint, self.policy, rule);
         unknown.contains(name).then(|| Mistake {
             problem: format!("`{rule}` matches nothing, because nothing is named `{name}`"),
             fix: format!("write `{meant}`"),

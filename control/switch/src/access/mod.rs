@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use dataplane::ids::PortId;
 use model::access::Member;
-use model::{Change, Endpoint, Model};
+use model::objects::{Change, Endpoint, Model};
 use netdev::netlink::on_link::OnLinkRoutes;
 use pipelines::tables::policy::Binding;
 use protocols::dns::ResolvConf;
@@ -59,7 +59,7 @@ impl Switch {
     /// Brings the [log](Self::connection_log) up to date, except for the bytes of offloaded flows
     /// since their last sweep.
     pub fn read_connections(&mut self) {
-        self.access.log.read(&self.plane, self.inventory.model(), &self.peers.paths, None);
+        self.access.log.read(&self.plane, self.inventory.objects(), &self.peers.paths, None);
     }
 
     /// Logs the connections of the endpoints that `filter` selects, now or later, even if they have
@@ -128,7 +128,7 @@ impl Switch {
 
     /// Applies `changes` to all that has to precede the tables of `next`.
     pub(crate) fn prepare_access(&mut self, changes: &[Change], next: &Model) -> Prepared {
-        self.access.log.read(&self.plane, self.inventory.model(), &self.peers.paths, Some(next));
+        self.access.log.read(&self.plane, self.inventory.objects(), &self.peers.paths, Some(next));
         for change in changes {
             if let Change::EndpointRemoved(endpoint) = change {
                 self.access.log.stop(&endpoint.spec.name);
@@ -141,7 +141,7 @@ impl Switch {
 
     /// Follows the publication of the tables, and the DNS thread's notice of `changes`.
     pub(crate) fn finish_access(&mut self, changes: &[Change], prepared: Prepared) {
-        let model = self.inventory.model();
+        let model = self.inventory.objects();
         if !self.peers.paths.bindings.is_empty() {
             self.plane.flows().enable_meters();
         }
@@ -170,7 +170,7 @@ impl Switch {
         self.read_connections();
         self.access.are_addresses_current &= !has_link_events;
         if self.read_host_addresses()
-            && self.inventory.model().extended_endpoints().next().is_some()
+            && self.inventory.objects().extended_endpoints().next().is_some()
         {
             self.publish_policies()?;
         }
@@ -188,7 +188,7 @@ impl Switch {
 
     fn refresh_access(&mut self) -> Result<(), SwitchError> {
         self.read_connections();
-        let model = self.inventory.model().clone();
+        let model = self.inventory.objects().clone();
         let prepared = self.prepare_endpoints(model.members().collect(), &model);
         self.publish_policies()?;
         self.finish_access(&[], prepared);
@@ -198,7 +198,7 @@ impl Switch {
 
     fn publish_policies(&mut self) -> Result<(), SwitchError> {
         let mut tables = (*self.plane.tables()).clone();
-        policy::put_all(&mut tables, self.inventory.model(), &self.peers.paths);
+        policy::put_all(&mut tables, self.inventory.objects(), &self.peers.paths);
         Ok(self.plane.publish(tables)?)
     }
 
@@ -216,14 +216,13 @@ impl Switch {
         let policy = model.effective_policy(endpoint);
         let is_observed = self.access.is_observed(model, endpoint);
         let is_logged = is_observed || policy.has_rules() || policy.filters_dns();
-        let has_cluster_dns = self.access.has_cluster_dns
-            && model.port_config(name).is_some_and(|port| port.cluster_dns);
+        let has_cluster_dns = self.access.has_cluster_dns && endpoint.spec.cluster_dns;
         let mut binding = Binding::default();
         binding.rejects_outgoing = self.access.rejects_outgoing;
         let mut dns = self.plane.dns_server().access().lock();
         prepared.affects_engine |= dns.intercepts_engine(name);
         if is_logged || has_cluster_dns {
-            binding.resolved = dns.set(model, endpoint, is_observed, has_cluster_dns);
+            binding.resolved = dns.put(model, endpoint, is_observed, has_cluster_dns);
             binding.lookups = dns.pending_lookups(name);
         } else {
             dns.remove(name);
@@ -236,7 +235,7 @@ impl Switch {
         }
         binding.log = Some(self.access.log.writer(model, endpoint));
         let was_tracked = self.peers.paths.bindings.insert(name.clone(), binding).is_some();
-        if !was_tracked && self.inventory.model().endpoints.contains_key(name) {
+        if !was_tracked && self.inventory.objects().endpoints.contains_key(name) {
             prepared.newly_tracked.push(endpoint.id);
         }
     }
@@ -266,7 +265,7 @@ impl AccessControl {
             return false;
         }
         let attachment = log::Attachment::of(model, endpoint);
-        !Member::local(model, endpoint).is_identified()
+        !Member::of_endpoint(model, endpoint).is_identified()
             || self.observations.keys().any(|filter| filter.matches(&attachment))
     }
 }

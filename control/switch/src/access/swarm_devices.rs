@@ -11,7 +11,7 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use netdev::netlink::Netlink;
 use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table};
 use netdev::netns::Netns;

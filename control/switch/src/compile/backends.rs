@@ -3,7 +3,7 @@
 
 use config::Balance;
 use model::BackendEligibility::{All, Nothing, Old, Rest};
-use model::{Model, Service};
+use model::objects::{Model, Service};
 use pipelines::tables::services::Backend;
 
 /// Which of a service's backends a listener or a published port uses.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use config::OUTSIDE;
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 use pipelines::packet::address::Address;
 use pipelines::tables::Tables;
 use pipelines::tables::snat::{DirectEgress, KernelEgress};
@@ -78,7 +78,7 @@ mod tests {
             assert!(skipped.is_empty(), "{skipped:?}");
             let old_revision = switch.tables.served;
             switch.apply_desired(&desired, step);
-            let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.model()));
+            let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.objects()));
             assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
             let routes_of = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()

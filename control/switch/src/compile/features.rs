@@ -2,7 +2,7 @@
 //! state of a link.
 
 use dataplane::ids::Mtu;
-use model::{Endpoint, Model, Network};
+use model::objects::{Endpoint, Model, Network};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::{Bars, Features, Port, Role, Tables};
 
@@ -11,11 +11,10 @@ use crate::adjacency::{LinkState, LinkStates};
 
 /// The features of a whole network, which the port of its host stack has.
 pub(super) fn of_network(model: &Model, network: &Network) -> Bars {
-    let name = &network.spec.name;
-    let has_lan = model.has_lan_port(name);
+    let has_lan = model.has_lan_port(&network.spec.name);
     Bars::NONE
-        .with(Features::TUNNEL_LEARNING, has_lan || model.network_config(name).learning)
-        .with(Features::FRAGMENTS, model.network_config(name).fragment)
+        .with(Features::TUNNEL_LEARNING, has_lan || network.spec.learning)
+        .with(Features::FRAGMENTS, network.spec.fragment)
         .with(Features::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
         .with(Features::LEARNS_ADDRESSES, model.learns_guest_addresses(network))
 }
@@ -36,8 +35,7 @@ pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoin
 
 /// Completes the row of a guest's endpoint, or of one that serves guests.
 pub(super) fn mark_guest(row: &mut Port, model: &Model, network: &Network, endpoint: &Endpoint) {
-    let is_trusted = model.port_config(&endpoint.spec.name).is_some_and(|port| port.dhcp_server);
-    row.bars = row.bars.with(Features::TRUSTED_DHCP, is_trusted);
+    row.bars = row.bars.with(Features::TRUSTED_DHCP, endpoint.spec.dhcp_server);
     let Some(guest) = model.guest(&endpoint.spec.name) else { return };
     let has_address = |is_v4| endpoint.addresses.iter().any(|net| net.addr().is_ipv4() == is_v4);
     row.bars = row

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use config::OUTSIDE;
 use config::service::Published;
 use ipnet::IpNet;
-use model::{Model, Network};
+use model::objects::{Model, Network};
 use pipelines::packet::address::Address;
 use pipelines::tables::Tables;
 use pipelines::tables::fdb::Key;
@@ -88,7 +88,7 @@ fn ingress_entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };
     // If any peer is configured with a single address, it probably knows only this host's primary
     // address too.
-    let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
+    let has_one_address = |peer: &Arc<model::objects::Peer>| peer.spec.other.is_none();
     let other_address = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
     let primary_address =
         underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());

@@ -1,6 +1,7 @@
 //! Compiles what a network's services need for its LAN.
 
-use model::{ExternalPath, Model, Network};
+use model::ExternalPath;
+use model::objects::{Model, Network};
 use pipelines::tables::routes::Subnet;
 use pipelines::tables::services::{ExternalBackend, Lan};
 

@@ -8,7 +8,8 @@ use config::overlay_mtu;
 use dataplane::ids::{Mtu, PortId, SegmentId};
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
-use model::{MacKey, Model, Network, Peer, Remote, Underlay};
+use model::objects::{Model, Network, Peer};
+use model::{MacKey, Remote, Underlay};
 use pipelines::packet::address::Address;
 use pipelines::packet::outer::{Ends, Template};
 use pipelines::tables::fdb::Key;
@@ -55,7 +56,7 @@ pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, pe
     let Some(underlay) = &model.underlay else { return };
     let Some(row) = peer_row(model, paths, underlay, peer) else { return };
     set_port(tables, peer.id, row);
-    for address in peer.spec.addresses() {
+    for address in peer.addresses() {
         tables.peers.insert(address.into(), peer.id);
     }
     for alias in alias_addresses(peer) {
@@ -92,7 +93,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     // Only encrypted traffic follows a peer to an address that is not its configured one.
     let destination = paths.address(peer);
-    networks.retain(|network| network.sealed || destination == peer.spec.known_address());
+    networks.retain(|network| network.sealed || destination == peer.known_address());
     networks.sort_unstable();
     let outer_headers = |macs| {
         let source = underlay.address;
@@ -158,7 +159,7 @@ pub(super) fn remove_peer(tables: &mut Tables, paths: &PeerPaths, peer: &Peer) {
 
 /// Removes a peer's addresses from the lookup table, except those that now belong to another peer.
 pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
-    for address in peer.spec.addresses().map(Address::from) {
+    for address in peer.addresses().map(Address::from) {
         if tables.peers.find(address) == Some(peer.id) {
             tables.peers.remove(address);
         }
@@ -171,7 +172,7 @@ pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
 }
 
 fn alias_addresses(peer: &Peer) -> impl Iterator<Item = Address> {
-    let address = peer.spec.known_address();
+    let address = peer.known_address();
     [true, false].into_iter().filter_map(move |is_v4| Some(alias(address?.into(), is_v4)))
 }
 

@@ -12,7 +12,7 @@ use config::service::{BackendTarget, Forwarding};
 use config::units::Interval;
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
-use model::{Change, Model, Network};
+use model::objects::{Change, Model, Network};
 use pipelines::packet::address::{Address, Socket};
 use pipelines::tables::conntrack::IdleTimeout;
 use pipelines::tables::published::{Frontend, Published};
@@ -77,7 +77,7 @@ pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServic
 }
 
 /// Whether updating `service` to `next` removes one of its listeners or published ports.
-pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> bool {
+pub(crate) fn loses_ports(service: &model::objects::Service, next: &config::Service) -> bool {
     let is_port_removed = |port: &ListenerConfig| {
         service.vips.iter().any(|vip| !still_listens(next, *vip, port))
             || port.published.is_some() && !still_publishes(next, port)
@@ -110,7 +110,7 @@ fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
 /// Whether the connections of a published port that `next` keeps are tracked under `port`, the
 /// first one with that target.
 fn tracks_remaining_port(
-    service: &model::Service,
+    service: &model::objects::Service,
     next: &config::Service,
     port: &ListenerConfig,
 ) -> bool {
@@ -168,7 +168,7 @@ fn base_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> +
     published.into_iter().flat_map(v4_and_v6)
 }
 
-fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
+fn services_of_change(change: &Change) -> Vec<&Arc<model::objects::Service>> {
     match change {
         Change::ServiceAdded(service) | Change::ServiceRemoved(service) => vec![service],
         Change::ServiceChanged { old, new } => vec![old, new],
@@ -194,7 +194,7 @@ pub(super) fn put_services<'m>(
     model: &'m Model,
     network: &Network,
     next_services: &NextServices,
-    may_differ: impl Fn(&model::Service) -> bool,
+    may_differ: impl Fn(&model::objects::Service) -> bool,
 ) {
     let all_services = || model.services_of(network.id);
     let old_table = tables.segment(network.id).and_then(|row| row.services.clone());
@@ -208,9 +208,10 @@ pub(super) fn put_services<'m>(
     let old_table = old_table.unwrap_or_default();
     // Remember each service's compiled ports, so that they can share Maglev lookup tables.
     let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
-    let next_version = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
+    let next_version =
+        |service: &model::objects::Service| next_services.get(&service.spec.name)?.as_ref();
     let shared_ports = LazyCell::new(|| SharedPorts::of(model));
-    let compile = |service: &'m model::Service,
+    let compile = |service: &'m model::objects::Service,
                    port: &ListenerConfig,
                    (first_port, selection),
                    is_open: bool,
@@ -220,8 +221,7 @@ pub(super) fn put_services<'m>(
         }
         let backends =
             if is_open { backends(model, service, port.port, selection) } else { Vec::new() };
-        let config = model.service_config(&service.spec.name);
-        let is_direct = config.is_some_and(|config| config.forwarding == Forwarding::Direct);
+        let is_direct = service.spec.forwarding == Forwarding::Direct;
         let mut settings = lb_settings(&service.spec.sharing, port.protocol);
         settings.masquerade |= is_published_udp(port)
             && (needs_on_link_client(model, network, service, port) || shared_ports.contains(port));
@@ -314,7 +314,7 @@ fn is_published_udp(port: &ListenerConfig) -> bool {
 fn needs_on_link_client(
     model: &Model,
     network: &Network,
-    service: &model::Service,
+    service: &model::objects::Service,
     port: &ListenerConfig,
 ) -> bool {
     let local_endpoint = |target| model.address_owner(service.segment, target)?.endpoint;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use dataplane::ids::PortId;
-use model::{Model, Network};
+use model::objects::{Model, Network};
 use pipelines::tables::groups::Snooping;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
@@ -98,7 +98,7 @@ mod tests {
             );
         }
         let inventory = inventory_of(&text);
-        let model = inventory.model();
+        let model = inventory.objects();
         let limit = tables_of(model).port(model.peers["b"].id).messages.clone().unwrap();
         let admitted_count = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
         assert_eq!(admitted_count, 50 * NETWORKS);

@@ -12,7 +12,8 @@ use std::time::Duration;
 use config::Configuration;
 use dataplane::time::Nanos;
 use model::ipam::Ipam;
-use model::{Desired, Inventory, Plan};
+use model::objects::Plan;
+use model::{Desired, Inventory};
 use pipelines::tables::tunnels::Tunnel;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -148,7 +149,7 @@ pub(super) fn parse_desired(text: &str) -> Desired {
 }
 
 pub(crate) fn inventory_of(text: &str) -> Inventory {
-    Inventory::default().plan(&parse_desired(text), Duration::ZERO).unwrap().next
+    Inventory::default().plan_all(&parse_desired(text), Duration::ZERO).unwrap().next
 }
 
 pub(super) fn tables_of(model: &Model) -> Tables {
@@ -170,25 +171,33 @@ impl TestSwitch {
     /// An empty model, whose released addresses are reusable after `quarantine_secs`.
     pub(super) fn new(quarantine_secs: u64) -> Self {
         let inventory = Inventory::new(Ipam::new(Duration::from_secs(quarantine_secs)));
-        Self { tables: tables_of(inventory.model()), inventory }
+        Self { tables: tables_of(inventory.objects()), inventory }
     }
 
     pub(super) fn apply_desired(&mut self, desired: &Desired, now_secs: u64) {
-        self.apply(self.inventory.plan(desired, Duration::from_secs(now_secs)).unwrap());
+        self.apply(self.inventory.plan_all(desired, Duration::from_secs(now_secs)).unwrap());
     }
 
     /// Compiles a plan, and checks the rows against a full compilation.
     fn apply(&mut self, plan: Plan) {
-        let (model, paths) = (plan.next.model(), PeerPaths::default());
+        let (model, paths) = (plan.next.objects(), PeerPaths::default());
         let (removals, additions): (Vec<_>, _) =
             plan.changes.into_iter().partition(Change::is_removal);
         for changes in [removals, additions] {
-            self.tables = apply(&self.tables, &changes, model, &paths);
+            let released = self.apply_released(&changes, &plan.next);
+            self.tables = apply_changes(&self.tables, &changes, model, &paths);
+            assert_eq!(format_tables(&released), format_tables(&self.tables));
         }
         assert_eq!(format_tables(&self.tables), format_tables(&tables_of(model)));
         check_flood_lists(&self.tables);
         self.inventory = plan.next;
         self.inventory.release(&plan.retired).unwrap();
+    }
+
+    #[expect(deprecated, reason = "the released function has to give the same rows")]
+    fn apply_released(&self, changes: &[Change], next: &Inventory) -> Tables {
+        let changes = Vec::from_iter(changes.iter().map(model::Change::from));
+        apply(&self.tables, &changes, next.model(), &PeerPaths::default())
     }
 }
 
@@ -211,7 +220,7 @@ fn bridge_with_two_endpoints_compiles_to_expected_rows() {
                 subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    assert_eq!(format_tables(&tables_of(inventory_of(text).model())), BRIDGE_ROWS);
+    assert_eq!(format_tables(&tables_of(inventory_of(text).objects())), BRIDGE_ROWS);
 }
 
 #[test]
@@ -223,7 +232,7 @@ fn parent_device_with_three_networks_compiles_to_expected_rows() {
                 trunk = [10, 20]\nnative = 1\nmac_limit = 7\n\
                 [[port]]\nnetwork = \"lan10\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"all\"\nname = \"vm\"\nkind = \"memory\"\n";
-    assert_eq!(format_tables(&tables_of(inventory_of(text).model())), PARENT_ROWS);
+    assert_eq!(format_tables(&tables_of(inventory_of(text).objects())), PARENT_ROWS);
 }
 
 /// The default limit exists because each flooded frame is copied to every peer.
@@ -237,7 +246,7 @@ fn overlay_endpoints_have_a_default_storm_limit() {
                 limits = { storm = \"670pps\" }\n\
                 [[port]]\nnetwork = \"near\"\nname = \"c\"\nkind = \"memory\"\n";
     let inventory = inventory_of(text);
-    let model = inventory.model();
+    let model = inventory.objects();
     let tables = tables_of(model);
     let burst_of = |name: &str| {
         let storm = tables.port(model.endpoints[name].id).storm.as_ref()?;

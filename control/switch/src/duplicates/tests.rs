@@ -9,7 +9,7 @@ fn web_model() -> Model {
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    crate::compile::tests::inventory_of(text).model().clone()
+    crate::compile::tests::inventory_of(text).objects().clone()
 }
 
 fn event(model: &Model, number: u32, outcome: Outcome) -> DuplicateEvent {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use config::OUTSIDE;
-use model::{Change, Model, Network};
+use model::objects::{Change, Model, Network};
 
 use super::{HostNetwork, HostUpdater, networks, setup};
 use crate::{Switch, SwitchError};
@@ -29,7 +29,7 @@ impl HostNetwork {
                 Change::NetworkRemoved(old) if !model.networks.contains_key(&old.spec.name) => {
                     self.host.forget_network(&old.spec.name);
                 }
-                Change::NetworkAdded(new) if can_use_shared_link(model, new) => {
+                Change::NetworkAdded(new) if can_use_shared_link(new) => {
                     added.push(new.spec.name.as_str());
                 }
                 _ => {}
@@ -82,7 +82,7 @@ impl HostUpdater<'_> {
 }
 
 /// A named bridge and the settings for NAT and gateway modes need the network's own device.
-fn can_use_shared_link(model: &Model, network: &Network) -> bool {
-    let config = model.network_config(&network.spec.name);
+fn can_use_shared_link(network: &Network) -> bool {
+    let config = &network.spec;
     config.name != OUTSIDE && config.bridge().is_none() && config.is_basic()
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
-use model::{Change, Endpoint, Model, Service};
+use model::objects::{Change, Endpoint, Model, Service};
 use pipelines::nat::published::RELAY_MAC;
 
 use super::{HostNetwork, networks};
@@ -79,7 +79,7 @@ fn service_entries(service: &Service) -> Vec<Entry<'_>> {
     service.vips.iter().map(|vip| (&*service.spec.network, *vip, Some(RELAY_MAC))).collect()
 }
 
-fn network_entries<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
+fn network_entries<'a>(model: &'a Model, network: &'a model::objects::Network) -> Vec<Entry<'a>> {
     let endpoints = model
         .endpoints_of(&network.spec.name)
         .flat_map(|endpoint| endpoint_entries(model, endpoint));

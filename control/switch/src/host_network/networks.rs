@@ -6,7 +6,8 @@ use config::service::Listener;
 use config::{GatewayMode, Outside};
 use hostnet::firewall::MappedPort;
 use hostnet::{Forward, NetworkDevice, Publication};
-use model::{BackendEligibility, Model, Network, Service};
+use model::BackendEligibility;
+use model::objects::{Model, Network, Service};
 
 use crate::compile::{address_slot, dnat_target};
 use crate::host_routes::HostRoutes;
@@ -17,15 +18,13 @@ pub(super) fn devices(
     model: &Model,
     settings: &Outside,
     routes: HostRoutes<'_>,
-    is_served: impl Fn(&model::Endpoint) -> bool,
+    is_served: impl Fn(&model::objects::Endpoint) -> bool,
 ) -> Vec<NetworkDevice> {
     let device_of = |network: &Network| {
         let spec = &network.spec;
         let name = &*network.spec.name;
         model.host_port(name).filter(|port| is_served(port))?;
-        let config = model.network_config(name);
-        let mut device =
-            NetworkDevice::of(device_name(settings, spec), network.gateway_mac, config);
+        let mut device = NetworkDevice::of(device_name(settings, spec), network.gateway_mac, spec);
         let uses_host_port = routes.uses_host_port(model, name);
         device
             .addresses
@@ -37,7 +36,7 @@ pub(super) fn devices(
     model.networks.values().filter_map(|network| device_of(network)).collect()
 }
 
-pub(super) fn device_name(settings: &Outside, network: &config::Network) -> String {
+pub(super) fn device_name(settings: &Outside, network: &config::NetworkConfig) -> String {
     network.bridge().map_or_else(|| settings.host_tap_name(&network.name), str::to_owned)
 }
 
@@ -72,7 +71,7 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
                 let socket = dnat_socket(model, network, service, listener, is_v4);
                 let socket =
                     socket.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
-                match (socket, model.network_config(&network.spec.name).mode(is_v4)) {
+                match (socket, network.spec.mode(is_v4)) {
                     (Some(socket), GatewayMode::Routed) => forward.routed.push(socket),
                     // heddle cannot translate SCTP's ports behind the shared link.
                     (None, _) if protocol == dataplane::wire::protocol::SCTP => {}

@@ -1,11 +1,11 @@
 //! Derives from the model the host configuration for the shared link, heddle's TAP to the host's
 //! kernel.
 
-use config::{Device, GatewayMode, OUTSIDE, Outside};
+use config::{GatewayMode, OUTSIDE, Outside, PortDevice};
 use hostnet::routes::Candidate;
 use hostnet::{BridgedSubnet, Forward, HostSetup, RoutedSubnet, Transit};
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 
 use crate::compile::dnat_target;
 use crate::host_routes::HostRoutes;
@@ -20,7 +20,7 @@ pub(super) fn from_model(
 ) -> Option<HostSetup> {
     let link = model.networks.get(OUTSIDE)?;
     let port = model.endpoints.get(OUTSIDE)?;
-    let Device::Tap { name, .. } = &port.spec.device else { return None };
+    let PortDevice::Tap { name, .. } = &port.spec.device else { return None };
     let to_subnet = |(prefix, network): (&IpNet, &String)| {
         let network = &model.networks.get(network)?.spec;
         let gateway = network.subnets.iter().find(|subnet| subnet.prefix == *prefix)?.gateway?;
@@ -31,7 +31,7 @@ pub(super) fn from_model(
     let subnets: Vec<_> = link_routes().filter_map(to_subnet).collect();
     let to_transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
-        let has_gateway = |network: &config::Network| {
+        let has_gateway = |network: &config::NetworkConfig| {
             network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
         };
         let mut networks = model.networks.values().map(|network| &network.spec);
@@ -73,7 +73,7 @@ fn bridged_subnet(model: &Model, prefix: IpNet, network: &str) -> Option<Bridged
 /// The subnets of the networks that the host is a member of.
 pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
     let mut candidates = Vec::new();
-    let networks = model.networks.keys().map(|name| model.network_config(name));
+    let networks = model.networks.values().map(|network| &network.spec);
     for network in networks.filter(|network| model.includes_host() && network.includes_host()) {
         for subnet in &network.subnets {
             if network.mode(subnet.is_v4()) != GatewayMode::Isolated

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use config::{Firewall, GatewayMode, NetworkConfig, OUTSIDE};
 use hostnet::{Forward, HostSetup};
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 
 use super::HostNetwork;
 use crate::Switch;
@@ -26,7 +26,7 @@ impl HostNetwork {
     /// network.
     pub fn is_policy_routed(&self, model: &Model, network: &str, prefix: IpNet) -> bool {
         prefix.addr().is_ipv4()
-            && self.uses_marks(model.network_config(network))
+            && model.networks.get(network).is_some_and(|network| self.uses_marks(&network.spec))
             && self.routes().uses_host_port(model, network)
             && self.has_route(network, prefix)
     }

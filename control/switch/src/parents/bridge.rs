@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use config::GatewayMode;
 use dataplane::ids::{MacAddr, Mtu};
-use model::{Desired, Model, Network, PlanError};
+use model::objects::{Model, Network};
+use model::{Desired, PlanError};
 use netdev::netlink::{self, Link, Netlink};
 
 #[derive(Debug)]
@@ -76,10 +77,10 @@ impl Bridge {
     fn of(network: &Network, model: &Model) -> Self {
         let tap_name =
             model.host_port(&network.spec.name).and_then(|port| match &port.spec.device {
-                config::Device::Tap { name, .. } => Some(name.clone()),
+                config::PortDevice::Tap { name, .. } => Some(name.clone()),
                 _ => None,
             });
-        let config = model.network_config(&network.spec.name);
+        let config = &network.spec;
         let has_bypass =
             [config.gateway_mode, config.gateway_mode6].contains(&GatewayMode::Unfiltered);
         Self { mac: network.gateway_mac, mtu: network.spec.mtu, tap_name, has_bypass }

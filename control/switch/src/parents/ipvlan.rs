@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use config::ParentKind;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
-use model::{Model, Network};
+use model::objects::{Model, Network};
 use netdev::ipvlan::{self, Station};
 use netdev::netlink::{self, Link, Netlink};
 use pipelines::tables::trunk::Tagging;

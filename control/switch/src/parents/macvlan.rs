@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::ParentKind;
-use model::Model;
+use model::objects::Model;
 use netdev::macvlan::Members;
 use netdev::netlink::{self, Netlink};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dataplane::flows::Programs;
 use dataplane::time::Tick;
-use model::Change;
+use model::objects::Change;
 use pipelines::nat::abort::{self, Probe};
 use pipelines::offload::{Outage, Scope};
 use pipelines::tables::Tables;

@@ -21,7 +21,7 @@ use base::hash::fnv1a;
 use dataplane::flows;
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
-use model::Change;
+use model::objects::Change;
 use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_V2};
 

@@ -10,7 +10,8 @@ use dataplane::ids::Mtu;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
-use model::{Endpoint, Model, Network, Underlay, Uplink};
+use model::objects::{Endpoint, Model, Network};
+use model::{Underlay, Uplink};
 use netdev::xdp::{self, MAX_MACS};
 
 use super::device::DeviceConfig;
@@ -25,8 +26,8 @@ use super::veth::VethDevice;
 use super::vhost_user::VhostUserDevice;
 
 /// The location of an endpoint's device, if heddle creates it inside a container.
-pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
-    let (config::Device::Tap { netns, name } | config::Device::Veth { netns, name, .. }) =
+pub(crate) fn container_device(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
+    let (config::PortDevice::Tap { netns, name } | config::PortDevice::Veth { netns, name, .. }) =
         &endpoint.spec.device
     else {
         return None;
@@ -36,12 +37,10 @@ pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
 }
 
 /// The location of an endpoint's device, if heddle creates it for a container or a guest.
-pub fn device_location(
-    instance: &str,
-    model: &Model,
-    endpoint: &Endpoint,
-) -> Option<DeviceLocation> {
-    let Some(guest) = model.guest(&endpoint.spec.name) else { return site(instance, endpoint) };
+pub fn locate_device(instance: &str, model: &Model, endpoint: &Endpoint) -> Option<DeviceLocation> {
+    let Some(guest) = model.guest(&endpoint.spec.name) else {
+        return container_device(instance, endpoint);
+    };
     let name = guest.config.device.name()?.to_owned();
     let alias = device_alias(instance, endpoint);
     Some(DeviceLocation { netns: HOST_NETNS.into(), name, alias })
@@ -55,15 +54,14 @@ pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Opt
         if let PortSpec::Tap(TapDevice { config, .. }) | PortSpec::Veth(VethDevice { config, .. }) =
             &mut spec
         {
-            config.is_managed =
-                endpoint.is_host_port() || model.network_config(&network.spec.name).manage_devices;
+            config.is_managed = endpoint.is_host_port() || network.spec.manage_devices;
         }
         if let PortSpec::Host(HostDevice::Existing { is_lan, .. }) = &mut spec {
-            *is_lan = model.is_lan_port(&endpoint.spec.name);
+            *is_lan = endpoint.spec.lan;
         }
         return Some(spec);
     };
-    if let Some(vhost_user) = &guest.vhost_user {
+    if let Some(vhost_user) = guest.device.vhost_user() {
         return Some(PortSpec::VhostUser(VhostUserDevice {
             role: vhost_user.role,
             path: vhost_user.socket.clone(),
@@ -87,21 +85,21 @@ pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Opt
 pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Network) -> PortSpec {
     let config_for = |name: &str| device_config(instance, name, endpoint, network);
     match &endpoint.spec.device {
-        config::Device::Tap { netns, name } => {
+        config::PortDevice::Tap { netns, name } => {
             PortSpec::Tap(TapDevice { netns: netns_path(netns), config: config_for(name) })
         }
-        config::Device::Veth { netns, name, io } => PortSpec::Veth(VethDevice {
+        config::PortDevice::Veth { netns, name, io } => PortSpec::Veth(VethDevice {
             netns: netns_path(netns),
             config: config_for(name),
             io: *io,
         }),
-        config::Device::Existing { netns, name, io } => {
+        config::PortDevice::Existing { netns, name, io } => {
             let netns = netns.as_ref().map(netns_path);
             let name = name.clone();
             let mtu = network.spec.mtu;
             PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu, is_lan: false })
         }
-        config::Device::Handover { name, netns, io } => {
+        config::PortDevice::Handover { name, netns, io } => {
             // The container engine configures addresses and routes; `reply_routes` adds the source
             // routes afterwards.
             let (addresses, gateways, source_routes) = Default::default();
@@ -109,7 +107,8 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             let target_netns = netns.as_ref().map(netns_path);
             PortSpec::Engine(EngineDevice { target_netns, config, veth_io: *io })
         }
-        config::Device::Memory | config::Device::Pcap => PortSpec::Memory,
+        // `Memory` and `Pcap`.
+        _ => PortSpec::Memory,
     }
 }
 
@@ -128,9 +127,11 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
 /// Whether an endpoint's flows can be offloaded. Only a guest's TAP and a veth with packet sockets
 /// get a tc program.
 pub(crate) fn can_offload(model: &Model, endpoint: &Endpoint) -> bool {
-    use config::Device::{Handover, Veth};
+    use config::PortDevice::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
-        || model.guest(&endpoint.spec.name).is_some_and(|guest| guest.config.vhost_user.is_none())
+        || model
+            .guest(&endpoint.spec.name)
+            .is_some_and(|guest| guest.config.device.vhost_user().is_none())
 }
 
 /// `xdp_ports` are the published ports that XDP redirects for direct server return.
@@ -146,8 +147,7 @@ pub(super) fn underlay_spec(
     let port = underlay.spec.vxlan_port;
     let has_esp = overlays().any(|network| network.spec.is_encrypted());
     let inner_mtu = |mtu| overlay_mtu(mtu, address.is_ipv6(), false);
-    let unfragmented =
-        || overlays().filter(|network| !model.network_config(&network.spec.name).fragment);
+    let unfragmented = || overlays().filter(|network| !network.spec.fragment);
     let fragments = unfragmented().count() < overlays().count();
     let mtu = unfragmented().map(|network| network.spec.mtu).max();
     let names_with_mtu =
@@ -257,7 +257,7 @@ mod tests {
         "[[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\ntrunk = [10]\n";
 
     fn macs_of(text: &str) -> MacSet {
-        parent_macs("eth1", inventory_of(text).model())
+        parent_macs("eth1", inventory_of(text).objects())
     }
 
     #[test]

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
-use model::{Avoidance, Change, Model};
+use model::Avoidance;
+use model::objects::{Change, Model};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::{Role, Tables};

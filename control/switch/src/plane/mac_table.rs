@@ -136,7 +136,7 @@ pub(super) fn allocate(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, 
 #[cfg(test)]
 mod tests {
     use dataplane::ids::{MacAddr, SegmentId};
-    use model::Model;
+    use model::objects::Model;
     use pipelines::tables::Role;
 
     use super::*;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use dataplane::engine;
 use dataplane::pipeline::Egress;
 use dataplane::worker::WorkerError;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 
-use super::port::{Owner, Port};
+use super::port::{Port, PortOwner};
 use super::{Plane, Ports};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,9 +20,9 @@ impl Ports {
     /// Updates the mirror target of every port from the model.
     pub fn update_mirrors(&mut self, plane: &Plane, model: &Model) -> Result<(), WorkerError> {
         self.ports.values_mut().try_for_each(|port| {
-            let target = match &port.owner {
-                Owner::Endpoint(endpoint) => mirror_target(endpoint, model),
-                Owner::Uplink(_) | Owner::Underlay(_) => None,
+            let target = match port.owner() {
+                PortOwner::Endpoint(endpoint) => mirror_target(endpoint, model),
+                PortOwner::Uplink(_) | PortOwner::Underlay(_) => None,
             };
             if port.mirror == target {
                 return Ok(());

@@ -14,7 +14,7 @@ use dataplane::flows::{Hook, Programs};
 use dataplane::memory::{Arena, Geometry};
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
-use model::Model;
+use model::objects::Model;
 use netdev::netlink::Link;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Scope, Sweeper};

@@ -19,7 +19,8 @@ use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::port::memory::FarEnd;
 use dataplane::port::tap::device as tap_device;
-use model::{Endpoint, Underlay, Uplink};
+use model::objects::Endpoint;
+use model::{Underlay, Uplink};
 use netdev::netlink::Link;
 use netdev::netns::Identity;
 use netdev::xdp::{self, InheritedPins};
@@ -42,9 +43,11 @@ pub(super) use underlay::{EspSockets, UnderlayPort, XdpUnavailable};
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A port with a device: an endpoint, an uplink or the underlay.
+#[expect(deprecated, reason = "`owner` is released")]
 pub struct Port {
-    /// The model object that the port belongs to.
-    pub owner: Owner,
+    #[doc(hidden)]
+    #[deprecated = "use `owner()`"]
+    pub owner: super::Owner,
     /// The port's counters, by worker.
     pub counters: CountersByWorker,
     /// The state of the port's device.
@@ -52,6 +55,7 @@ pub struct Port {
     /// Set if the device's MTU is too small for its networks.
     #[doc(alias = "mtu_problem")]
     pub narrow: Option<MtuMismatch>,
+    object: PortOwner,
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
@@ -76,7 +80,8 @@ pub struct Port {
 
 /// The model object that a port belongs to.
 #[derive(Debug, Clone)]
-pub enum Owner {
+#[non_exhaustive]
+pub enum PortOwner {
     /// A local endpoint.
     Endpoint(Arc<Endpoint>),
     /// The parent device of one or more networks.
@@ -85,7 +90,7 @@ pub enum Owner {
     Underlay(Arc<Underlay>),
 }
 
-impl Owner {
+impl PortOwner {
     /// The port number.
     pub fn id(&self) -> PortId {
         match self {
@@ -156,14 +161,16 @@ impl Device {
 }
 
 impl Port {
-    pub(super) fn new(plane: &Plane, owner: Owner, spec: PortSpec) -> Self {
+    pub(super) fn new(plane: &Plane, owner: PortOwner, spec: PortSpec) -> Self {
         let mut limits = RateLimits::default();
         limits.update(&owner);
         Self {
             limits,
             readers: Readers::new(plane),
             mirror: None,
-            owner,
+            #[expect(deprecated, reason = "the field is released")]
+            owner: (&owner).into(),
+            object: owner,
             counters: plane.workers.new_counters(),
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
@@ -180,15 +187,26 @@ impl Port {
         }
     }
 
+    /// The model object that the port belongs to.
+    pub fn owner(&self) -> &PortOwner {
+        &self.object
+    }
+
+    #[expect(deprecated, reason = "the field `owner` is released")]
+    fn set_owner(&mut self, owner: PortOwner) {
+        self.owner = (&owner).into();
+        self.object = owner;
+    }
+
     /// The port's name.
     pub fn name(&self) -> &str {
-        self.owner.name()
+        self.object.name()
     }
 
     /// The port's name in reports.
-    pub fn label(&self, model: &model::Model) -> String {
-        match &self.owner {
-            Owner::Endpoint(endpoint) => model.port_name(endpoint).to_owned(),
+    pub fn label(&self, model: &model::objects::Model) -> String {
+        match &self.object {
+            PortOwner::Endpoint(endpoint) => model.port_name(endpoint).to_owned(),
             owner => owner.name().to_owned(),
         }
     }
@@ -219,9 +237,9 @@ impl Port {
     /// The current name of the device, which a container engine may have changed. `None` if the
     /// port has no device, or if an engine has moved the container's end of its veth.
     pub fn device_name(&self) -> Option<String> {
-        let name = || match &self.owner {
-            Owner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
-            Owner::Uplink(_) | Owner::Underlay(_) => {
+        let name = || match &self.object {
+            PortOwner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
+            PortOwner::Uplink(_) | PortOwner::Underlay(_) => {
                 Some(self.spec.host_device()?.name().to_owned())
             }
         };
@@ -325,7 +343,7 @@ impl Port {
     }
 
     pub(super) fn id(&self) -> PortId {
-        self.owner.id()
+        self.object.id()
     }
 
     pub(super) fn backend(&self) -> Option<&IoBackend> {

@@ -8,14 +8,15 @@ use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::device_location::DeviceLocation;
-use model::{Endpoint, Model, Network, Underlay, Uplink};
+use model::objects::{Endpoint, Model};
+use model::{Underlay, Uplink};
 use netdev::netlink::monitor::LinkEvents;
 
 use super::attach_batch::attach_all;
-use super::derive_spec::{endpoint_spec, parent_spec, spec_in, underlay_spec};
+use super::derive_spec::{parent_spec, spec_in, underlay_spec};
 use super::device_settings::DevicesInUse;
 use super::io_backend::IoBackend;
-use super::port::{Owner, Port, UnderlayPort, readers};
+use super::port::{Port, PortOwner, UnderlayPort, readers};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort};
 use super::{Plane, carrier};
@@ -43,22 +44,9 @@ impl Ports {
         self.ports.get(&port)
     }
 
-    /// Adds an endpoint's port: opens its device and gives every worker a queue. The carrier stays
-    /// off until [`Ports::raise_carriers`]. If the container does not exist yet, the port waits for
-    /// it. A device error is not returned, but recorded in the port.
-    pub fn attach(
-        &mut self,
-        plane: &Plane,
-        instance: &str,
-        endpoint: &Arc<Endpoint>,
-        network: &Network,
-    ) -> Result<(), WorkerError> {
-        let spec = endpoint_spec(instance, endpoint, network);
-        self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
-    }
-
-    /// Adds the port of an endpoint of `model` as [`Ports::attach`] does, or updates it as
-    /// [`Ports::change`] does. It may be a guest's.
+    /// Updates an endpoint's port, or adds it: opens its device and gives every worker a queue. The
+    /// carrier stays off until [`Ports::raise_carriers`]. If the container does not exist yet, the
+    /// port waits for it. A device error is not returned, but recorded in the port.
     pub(crate) fn put_endpoint(
         &mut self,
         plane: &Plane,
@@ -67,7 +55,7 @@ impl Ports {
         endpoint: &Arc<Endpoint>,
     ) -> Result<(), WorkerError> {
         let Some(spec) = spec_in(instance, model, endpoint) else { return Ok(()) };
-        let owner = Owner::Endpoint(Arc::clone(endpoint));
+        let owner = PortOwner::Endpoint(Arc::clone(endpoint));
         if self.ports.contains_key(&endpoint.id) {
             self.update(plane, owner, spec)
         } else {
@@ -75,7 +63,7 @@ impl Ports {
         }
     }
 
-    /// Makes [`Ports::attach`] leave the queues that it adopts from the descriptor store to
+    /// Makes [`Ports::put_endpoint`] leave the queues that it adopts from the descriptor store to
     /// [`Ports::finish_batch`].
     pub(crate) fn begin_batch(plane: &Plane) {
         plane.workers.batch.replace(Some(Vec::new()));
@@ -98,7 +86,7 @@ impl Ports {
         uplink: &Arc<Uplink>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        self.add(plane, Owner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
+        self.add(plane, PortOwner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
     }
 
     /// Adds the underlay's port. If the device does not exist yet, the port waits for it.
@@ -110,7 +98,7 @@ impl Ports {
         model: &Model,
     ) -> Result<(), WorkerError> {
         let spec = underlay_spec(underlay, model, &self.xdp_ports);
-        self.add(plane, Owner::Underlay(Arc::clone(underlay)), spec)
+        self.add(plane, PortOwner::Underlay(Arc::clone(underlay)), spec)
     }
 
     /// Updates the underlay's port. It is reopened only if its device, address, UDP port or I/O
@@ -122,7 +110,7 @@ impl Ports {
         model: &Model,
     ) -> Result<(), WorkerError> {
         let spec = underlay_spec(underlay, model, &self.xdp_ports);
-        self.update(plane, Owner::Underlay(Arc::clone(underlay)), spec)
+        self.update(plane, PortOwner::Underlay(Arc::clone(underlay)), spec)
     }
 
     /// Lets the proxy accept clients on new published ports. The tables and DNAT rules must be in
@@ -136,7 +124,12 @@ impl Ports {
         self.reservations.owning_program((protocol, port))
     }
 
-    fn add(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
+    pub(super) fn add(
+        &mut self,
+        plane: &Plane,
+        owner: PortOwner,
+        spec: PortSpec,
+    ) -> Result<(), WorkerError> {
         let location = spec.location();
         self.orphan_devices.retain(|orphan| Some(orphan) != location.as_ref());
         let id = owner.id();
@@ -153,10 +146,15 @@ impl Ports {
         uplink: &Arc<Uplink>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        self.update(plane, Owner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
+        self.update(plane, PortOwner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
     }
 
-    fn update(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
+    pub(super) fn update(
+        &mut self,
+        plane: &Plane,
+        owner: PortOwner,
+        spec: PortSpec,
+    ) -> Result<(), WorkerError> {
         let Some(port) = self.ports.get_mut(&owner.id()) else { return Ok(()) };
         port.update_spec(plane, owner, spec)
     }
@@ -222,18 +220,6 @@ impl Ports {
             port.list_devices(&mut in_use);
         }
         settings.restore_unused(&in_use);
-    }
-
-    /// Updates an endpoint that keeps its port and device.
-    pub fn change(
-        &mut self,
-        plane: &Plane,
-        instance: &str,
-        endpoint: &Arc<Endpoint>,
-        network: &Network,
-    ) -> Result<(), WorkerError> {
-        let spec = endpoint_spec(instance, endpoint, network);
-        self.update(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
     /// Removes a port, and its device if heddle created it. A failed removal is retried. The tables

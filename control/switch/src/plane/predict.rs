@@ -1,6 +1,6 @@
 //! Predicts the I/O backends of the host's own devices, without changing them.
 
-use model::Model;
+use model::objects::Model;
 use netdev::netlink::Netlink;
 
 use super::derive_spec::{parent_spec, spec_in, underlay_spec};

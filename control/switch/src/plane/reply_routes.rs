@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use model::{Change, Endpoint, Model, Service};
+use model::objects::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 
@@ -114,9 +114,10 @@ impl ReplyRoutes {
 /// Docker publishes a container's own ports on the endpoint that has its default route, so those
 /// need none. They are also open in each of its routed networks.
 fn needs_routes(model: &Model, service: &Service) -> bool {
-    let config = model.network_config(&service.spec.network);
-    let is_routed =
-        [config.gateway_mode, config.gateway_mode6].contains(&config::GatewayMode::Routed);
+    let is_routed = model.networks.get(&service.spec.network).is_some_and(|network| {
+        [network.spec.gateway_mode, network.spec.gateway_mode6]
+            .contains(&config::GatewayMode::Routed)
+    });
     service.spec.is_published() && (is_routed || !service.spec.is_container_port())
 }
 

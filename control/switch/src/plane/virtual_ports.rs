@@ -9,7 +9,7 @@ use dataplane::drops::Reason;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use model::Network;
+use model::objects::Network;
 use protocols::host_stack::{Counters, GatewayConfig, HealthWatch, MembershipEvent, ProbeEvent};
 use protocols::snooping::Outgoing;
 use tokio::sync::Notify;
@@ -34,23 +34,23 @@ pub(super) fn share_counters(
 
 impl Plane {
     /// Attaches the host stack to a network. Call it before the tables refer to its port.
-    pub fn attach_host_stack(&mut self, network: &Network) -> Result<(), WorkerError> {
+    pub fn attach_gateway(&mut self, network: &Network) -> Result<(), WorkerError> {
         let port_counters = self.workers.new_counters();
         for (worker, counters) in self.workers().iter().zip(&port_counters) {
             worker.attach(network.host, Placement::Host, Arc::clone(counters))?;
         }
         self.gateways.insert(network.host, port_counters);
-        self.host_stack.join(network.host, GatewayConfig::of(network));
+        self.host_stack.join(network.host, GatewayConfig::of_network(network));
         Ok(())
     }
 
     /// Updates the host stack's configuration for a network.
-    pub fn update_host_stack(&mut self, network: &Network) {
-        self.host_stack.join(network.host, GatewayConfig::of(network));
+    pub fn update_gateway(&mut self, network: &Network) {
+        self.host_stack.join(network.host, GatewayConfig::of_network(network));
     }
 
     /// Detaches the host stack from a network. The tables must no longer refer to its port.
-    pub fn detach_host_stack(&mut self, network: &Network) -> Result<(), WorkerError> {
+    pub fn detach_gateway(&mut self, network: &Network) -> Result<(), WorkerError> {
         self.host_stack.leave(network.host);
         self.gateways.remove(&network.host);
         self.workers.detach(network.host)
@@ -109,15 +109,15 @@ impl Plane {
     }
 
     /// The host stack's counters for a network.
-    pub fn host_counters(&self, network: &Network) -> Option<&Arc<Counters>> {
+    pub fn host_stack_counters(&self, network: &Network) -> Option<&Arc<Counters>> {
         self.host_stack.counters(network.host)
     }
 
     /// The drops at a network's gateway: by the host stack on receive, and by workers on transmit.
-    pub fn gateway_drops(&self, network: &Network, reason: Reason) -> u64 {
+    pub fn drops_at_gateway(&self, network: &Network, reason: Reason) -> u64 {
         let worker_counters = self.gateways.get(&network.host).map_or(&[][..], Vec::as_slice);
         let worker_drops = sum(worker_counters, |counters| counters.drops.of(reason).read());
-        let host_counters = self.host_counters(network);
+        let host_counters = self.host_stack_counters(network);
         worker_drops + host_counters.map_or(0, |counters| counters.drops.of(reason).read())
     }
 

@@ -11,7 +11,8 @@ use dataplane::ids::PortId;
 use dataplane::time::Tick;
 use dataplane::worker::WorkerError;
 use keys::{Batch, Command, PeerId, Sa};
-use model::{Model, Network, Plan, PlanError, Underlay, Uplink};
+use model::objects::Model;
+use model::{Network, Plan, PlanError, Underlay, Uplink};
 use pipelines::tables::duplicates::DuplicateLog;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Outbound, OutboundSet};
@@ -115,7 +116,7 @@ impl Rerouted {
 
 #[doc(hidden)]
 impl Switch {
-    #[deprecated = "use `apply_plan`"]
+    #[deprecated = "use `execute_plan`"]
     pub fn carry_out(&mut self, plan: Plan) -> Result<(), SwitchError> {
         self.apply_plan(plan)
     }
@@ -303,17 +304,17 @@ impl Plane {
         self.update_offload_ports(ports, transit_has_changed)
     }
 
-    #[deprecated = "use `attach_host_stack`"]
+    #[deprecated = "use `attach_gateway`"]
     pub fn join(&mut self, network: &Network) -> Result<(), WorkerError> {
         self.attach_host_stack(network)
     }
 
-    #[deprecated = "use `update_host_stack`"]
+    #[deprecated = "use `update_gateway`"]
     pub fn rejoin(&mut self, network: &Network) {
         self.update_host_stack(network)
     }
 
-    #[deprecated = "use `detach_host_stack`"]
+    #[deprecated = "use `detach_gateway`"]
     pub fn leave(&mut self, network: &Network) -> Result<(), WorkerError> {
         self.detach_host_stack(network)
     }
@@ -338,7 +339,7 @@ impl Plane {
         self.reachability_signal()
     }
 
-    #[deprecated = "use `send_from_host_stack`"]
+    #[deprecated = "use `send_from_gateway`"]
     pub fn say(&self, frames: Vec<Outgoing>) {
         self.send_from_host_stack(frames)
     }

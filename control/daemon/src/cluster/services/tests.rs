@@ -8,7 +8,7 @@ use cluster::raft::view::View;
 use cluster::records::{Item, Records};
 use cluster::{ClusterEvent, Liveness};
 use dataplane::alloc::allocations;
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::Tables;
 use pipelines::tables::services::Backend;
 use proptest::prelude::*;
@@ -243,8 +243,7 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     replicate(&mut first, 2, &second);
     assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10"]; 2]);
     let (service, web_2) = (&first.model().services["frontend"], BackendTarget::named("web-2"));
-    let health =
-        first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
+    let health = first.daemon.switch().health_of(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
     // An unrelated update keeps the health check result.
     first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));

@@ -10,8 +10,9 @@ use serde_json::json;
 
 use super::*;
 use crate::ipam::{Ipam, QUARANTINE};
+use crate::objects::{Change, Model, Plan};
 use crate::testing::{change_kinds, desired, inventory_of, link, plan, plan_error, port, try_plan};
-use crate::{Change, Inventory, Model, Plan, Stored};
+use crate::{Inventory, Stored};
 
 const BASE: &str = r#"
 [underlay]
@@ -45,8 +46,12 @@ fn without_remote() -> &'static str {
     BASE.split_once("[[remote]]").unwrap().0
 }
 
-fn plan_with_link(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
-    old.plan_with_link(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
+fn plan_all_with_link(
+    old: &Inventory,
+    text: &str,
+    link: &Link,
+) -> Result<Inventory, Vec<PlanError>> {
+    old.plan_all_with_link(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
 
 /// An underlay device with this MTU, or a missing device if `mtu` is 0.
@@ -55,11 +60,11 @@ fn link_with_mtu(mtu: u16) -> Link {
 }
 
 fn web_mtu(inventory: &Inventory) -> u16 {
-    inventory.model().networks["web"].spec.mtu.bytes()
+    inventory.objects().networks["web"].spec.mtu.bytes()
 }
 
 fn underlay(inventory: &Inventory) -> &Underlay {
-    inventory.model().underlay.as_ref().unwrap()
+    inventory.objects().underlay.as_ref().unwrap()
 }
 
 fn only_remote(model: &Model) -> Arc<Remote> {
@@ -72,7 +77,7 @@ fn only_remote(model: &Model) -> Arc<Remote> {
 #[test]
 fn first_plan_adds_the_underlay_peers_vni_and_remote_endpoints() {
     let Plan { next, changes, vnis, .. } = plan(&Inventory::default(), BASE);
-    let model = next.model();
+    let model = next.objects();
     let (underlay, web) = (model.underlay.as_ref().unwrap(), &model.networks["web"]);
     assert_eq!((underlay.address, underlay.mtu), (link().addresses[1], Mtu::ETHERNET));
     assert!(!underlay.udp_checksum);
@@ -101,7 +106,7 @@ fn remote_endpoint_moving_to_another_peer_is_a_single_change() {
     let inventory = inventory_of(BASE);
     let Plan { next, changes, retired, .. } =
         plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
-    let peers = &next.model().peers;
+    let peers = &next.objects().peers;
     let (b, c) = (peers["b"].id, peers["c"].id);
     assert!(matches!(
         &changes[..],
@@ -145,10 +150,10 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
     };
     assert_eq!((&retired.ports[..], remote.peer), (&[removed.id][..], removed.id));
     // The port ID is not reused until it is released.
-    assert_ne!(plan(&next, BASE).next.model().peers["b"].id, removed.id);
+    assert_ne!(plan(&next, BASE).next.objects().peers["b"].id, removed.id);
     next.release(&retired).unwrap();
     let readded = plan(&next, BASE).next;
-    let readded = &readded.model().peers["b"];
+    let readded = &readded.objects().peers["b"];
     assert_eq!((readded.id, readded.generation), (removed.id, removed.generation.next()));
 }
 
@@ -165,19 +170,19 @@ fn changing_the_underlay_device_replaces_its_port() {
     assert_eq!(retired.ports, [old.id]);
     assert_ne!(old.id, new.id);
     let Plan { next, changes, retired, .. } = plan(&inventory, "");
-    assert_eq!(next.model(), &Model::default());
+    assert_eq!(next.objects(), &Model::default());
     assert_eq!((changes.len(), retired.ports.len(), retired.segments.len()), (6, 5, 1));
 }
 
 #[test]
 fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     let (inventory, jumbo) = (inventory_of(BASE), link_with_mtu(9000));
-    assert_eq!(web_mtu(&plan_with_link(&inventory, BASE, &jumbo).unwrap()), 8950);
+    assert_eq!(web_mtu(&plan_all_with_link(&inventory, BASE, &jumbo).unwrap()), 8950);
 
     let explicit_mtu = BASE.replace("subnets", "mtu = 1451\nsubnets");
     let message = plan_error(&inventory, &explicit_mtu).to_string();
     assert!(["1451", "1450", "1500"].iter().all(|figure| message.contains(figure)), "{message}");
-    assert!(plan_with_link(&inventory, &explicit_mtu, &jumbo).is_ok());
+    assert!(plan_all_with_link(&inventory, &explicit_mtu, &jumbo).is_ok());
 
     let over_ipv6 = inventory_of(&BASE.replace("192.0.2.", "2001:db8::"));
     assert_eq!((web_mtu(&over_ipv6), underlay(&over_ipv6).udp_checksum), (1430, true));
@@ -190,7 +195,7 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     // An overlay with an IPv6 subnet needs an MTU of at least 1280.
     let ipv6_subnet = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
     let plan_with_mtu =
-        |mtu| plan_with_link(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
+        |mtu| plan_all_with_link(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
     assert!(plan_with_mtu(1330).is_ok());
     assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
     assert!(matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
@@ -200,7 +205,7 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
 #[test]
 fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
     let plan_with =
-        |old: &Inventory, text: &str, mtu| plan_with_link(old, text, &link_with_mtu(mtu));
+        |old: &Inventory, text: &str, mtu| plan_all_with_link(old, text, &link_with_mtu(mtu));
     let (empty, mut inventory) = (Inventory::default(), Inventory::default());
     for (mtu, expected) in [
         (0, (1500, 1450)),
@@ -231,7 +236,7 @@ fn underlay_device_state_is_recorded_only_if_planning_succeeds() {
     let inventory = inventory_of(BASE);
     assert_eq!(inventory.link(), &link());
     let smaller_mtu = link_with_mtu(1400);
-    let plan_with = |text: &str| plan_with_link(&inventory, text, &smaller_mtu);
+    let plan_with = |text: &str| plan_all_with_link(&inventory, text, &smaller_mtu);
     assert!(plan_with(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
     assert_eq!(inventory.link(), &link());
     assert_eq!(plan_with(BASE).unwrap().link(), &smaller_mtu);
@@ -252,7 +257,7 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
     ] {
         let addresses =
             assigned.iter().chain(&["0.0.0.0", "::"]).map(|a| a.parse().unwrap()).collect();
-        inventory = plan_with_link(&inventory, BASE, &Link { addresses, ..link() }).unwrap();
+        inventory = plan_all_with_link(&inventory, BASE, &Link { addresses, ..link() }).unwrap();
         assert_eq!(underlay(&inventory).address.to_string(), expected, "{assigned:?}");
     }
 }
@@ -260,13 +265,14 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
 #[test]
 fn underlay_needs_an_ip_address_that_differs_from_those_of_the_peers() {
     let empty = Inventory::default();
-    let result = plan_with_link(&empty, BASE, &Link::default());
+    let result = plan_all_with_link(&empty, BASE, &Link::default());
     assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
     let error = plan_error(&empty, &BASE.replace("192.0.2.12", "192.0.2.11"));
     assert!(matches!(error, PlanError::PeerIsSelf { peer, .. } if peer == "b"));
     let address_without_peers = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
-        underlay(&plan_with_link(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap()).address
+        underlay(&plan_all_with_link(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap())
+            .address
     };
     assert_eq!(address_without_peers(link().addresses), link().addresses[1]);
     assert_eq!(address_without_peers(link().addresses[..1].to_vec()), link().addresses[0]);
@@ -285,7 +291,7 @@ fn overlay_config(networks: &[(&str, Option<u32>)]) -> String {
 #[test]
 fn allocated_vni_is_stable_while_the_network_exists() {
     let vni_of = |inventory: &Inventory, network: &str| {
-        inventory.model().networks[network].vni.unwrap().to_u32()
+        inventory.objects().networks[network].vni.unwrap().to_u32()
     };
     let inventory = inventory_of(&overlay_config(&[("x", None), ("y", Some(4097)), ("z", None)]));
     assert_eq!(["x", "y", "z"].map(|n| vni_of(&inventory, n)), [4096, 4097, 4098]);
@@ -324,13 +330,13 @@ fn addresses_of_remote_endpoints_are_not_allocated_locally() {
     let with_remotes =
         |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote_toml).collect::<String>();
     let next = inventory_of(&with_remotes(3..14));
-    assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
+    assert_eq!(next.objects().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
     let error = plan_error(&Inventory::default(), &with_remotes(3..15)).to_string();
     assert!(error.contains("no address is left"), "{error}");
     // A local endpoint gets a hashed MAC address if a remote endpoint already uses its default one.
     let mac_in_use = BASE.to_owned()
         + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
-    assert_eq!(inventory_of(&mac_in_use).model().endpoints["p"].mac.0[0], 0x06);
+    assert_eq!(inventory_of(&mac_in_use).objects().endpoints["p"].mac.0[0], 0x06);
 }
 
 #[test]
@@ -340,8 +346,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     }));
     let desired_state = desired(BASE, std::slice::from_ref(&network));
     let plan =
-        Inventory::default().plan_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
-    let late = &plan.next.model().networks["late"];
+        Inventory::default().plan_all_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
+    let late = &plan.next.objects().networks["late"];
     assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
     let (_, skipped) = Desired::of(&Configuration::default(), &[network]);
     assert_eq!(skipped.len(), 1);
@@ -356,8 +362,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     assert!(desired_state.add_peer(Origin::Api, peer_at("192.0.2.13")).is_err());
     desired_state.add_peer(Origin::Api, peer_at("192.0.2.14")).unwrap();
     let plan =
-        Inventory::default().plan_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
-    assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
+        Inventory::default().plan_all_with_link(&desired_state, &link(), Duration::ZERO).unwrap();
+    assert_eq!((plan.next.objects().remotes.len(), plan.next.objects().peers.len()), (2, 3));
 }
 
 /// Generates an overlay configuration. Each address from 10.0.9.2 upwards is unused, local, or on
@@ -419,7 +425,7 @@ proptest! {
         for (text, now) in configs.iter().zip(0..) {
             // The plan fails if a remote takes an endpoint's automatic address.
             let Ok(plan) = try_plan(&inventory, text, now * 100) else { continue };
-            let model = plan.next.model();
+            let model = plan.next.objects();
             let local = model.endpoints.values().flat_map(|endpoint| &endpoint.addresses);
             let remote = model.remotes.values().flat_map(|remote| &remote.addresses);
             let addresses: Vec<&IpNet> = local.chain(remote).collect();
@@ -465,10 +471,10 @@ fn a_host_name_gives_a_peer_an_unused_address_of_the_underlays_version() {
         let (mut desired, _) = Desired::of(&Configuration::parse(text, "test").unwrap(), &[]);
         let addresses = resolved.iter().map(|address| address.parse().unwrap()).collect();
         desired.set_resolved_names([("b.example".to_owned(), addresses)].into());
-        inventory = inventory.plan(&desired, std::time::Duration::ZERO).unwrap().next;
-        let peer = &inventory.model().peers["b"];
-        assert_eq!(peer.spec.address.to_string(), expected, "{resolved:?}");
-        assert_eq!(inventory.model().peer_config(peer).to_json()["address"], "b.example");
+        inventory = inventory.plan_all(&desired, std::time::Duration::ZERO).unwrap().next;
+        let peer = &inventory.objects().peers["b"];
+        assert_eq!(peer.address.to_string(), expected, "{resolved:?}");
+        assert_eq!(peer.spec.to_json()["address"], "b.example");
     }
 }
 
@@ -488,8 +494,9 @@ fn a_network_has_an_mtu_of_1500_only_while_it_fragments() {
              [[network]]\nname = \"n\"\ndriver = \"overlay\"\n{keys}"
         );
         let (desired, _) = Desired::of(&Configuration::parse(&text, "test").unwrap(), &[]);
-        let next = inventory.plan(&desired, std::time::Duration::ZERO).ok().map(|plan| plan.next);
-        let mtu = next.as_ref().map(|next| next.model().networks["n"].spec.mtu.bytes());
+        let next =
+            inventory.plan_all(&desired, std::time::Duration::ZERO).ok().map(|plan| plan.next);
+        let mtu = next.as_ref().map(|next| next.objects().networks["n"].spec.mtu.bytes());
         assert_eq!(mtu, expected, "{keys}");
         inventory = next.unwrap_or(inventory);
     }

@@ -78,7 +78,7 @@ proptest! {
                 Operation::Restart => inventory = Inventory::default().with_drains(stored_drains.clone()),
             }
             let now = Duration::from_secs(reference.now);
-            let plan = inventory.plan(&reference.desired(), now).unwrap();
+            let plan = inventory.plan_all(&reference.desired(), now).unwrap();
             for DrainRecord { service, backend, since } in plan.drains {
                 match since {
                     Some(since) => stored_drains.insert((service, backend), since),
@@ -86,12 +86,12 @@ proptest! {
                 };
             }
             inventory = plan.next;
-            if let Some(plan) = inventory.plan_drain_timeouts(now) {
+            if let Some(plan) = inventory.plan_expired_drains(now) {
                 inventory = plan.next;
             }
             let eligibilities: Vec<_> = inventory.model.services["s"].backends().map(|(_, s)| s).collect();
             prop_assert_eq!(eligibilities, reference.eligibilities());
-            prop_assert!(inventory.plan_drain_timeouts(now).is_none(), "a second expiry must change nothing");
+            prop_assert!(inventory.plan_expired_drains(now).is_none(), "a second expiry must change nothing");
             let draining = reference.states.iter().filter(|(state, _)| *state == State::Draining);
             prop_assert_eq!(stored_drains.len(), draining.count());
         }
@@ -105,21 +105,25 @@ fn removed_backend_keeps_draining_after_a_restart() {
         desired(WEB_NETWORK, &[Stored::Service(service)])
     };
     let initial = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
-    let inventory = Inventory::default().plan(&initial, secs(0)).unwrap().next;
-    let plan = inventory.plan(&desired(json!([])), secs(100)).unwrap();
+    let inventory = Inventory::default().plan_all(&initial, secs(0)).unwrap().next;
+    let plan = inventory.plan_all(&desired(json!([])), secs(100)).unwrap();
     let expected = [(BackendTarget::named("up"), secs(100))];
     assert_eq!(plan.next.model.services["s"].removed, expected);
-    assert_eq!(plan.next.plan(&initial, secs(110)).unwrap().next.model.services["s"].removed, []);
+    assert_eq!(
+        plan.next.plan_all(&initial, secs(110)).unwrap().next.model.services["s"].removed,
+        []
+    );
 
     let to_drain_entry =
         |record: DrainRecord| ((record.service, record.backend), record.since.unwrap());
     let drains = plan.drains.into_iter().map(to_drain_entry);
-    let restarted = Inventory::default().with_drains(drains).plan(&desired(json!([])), secs(120));
+    let restarted =
+        Inventory::default().with_drains(drains).plan_all(&desired(json!([])), secs(120));
     let restarted = restarted.unwrap().next;
     assert_eq!(restarted.model.services["s"].removed, expected);
-    assert!(restarted.plan_drain_timeouts(secs(129)).is_none());
+    assert!(restarted.plan_expired_drains(secs(129)).is_none());
     assert_eq!(
-        restarted.plan_drain_timeouts(secs(130)).unwrap().next.model.services["s"].removed,
+        restarted.plan_expired_drains(secs(130)).unwrap().next.model.services["s"].removed,
         []
     );
 }
@@ -133,11 +137,11 @@ fn backend_naming_an_alias_expands_to_all_endpoints_with_that_alias() {
     let ports = [("a", r#"["app-1", "app"]"#), ("b", r#"["app-2", "app"]"#), ("c", r#"["db"]"#)];
     let ports = ports.map(|(name, aliases)| port("web", name, &format!("aliases = {aliases}")));
     let inventory = inventory_of(&format!("{WEB_NETWORK}{}{service}", ports.concat()));
-    let backends = inventory.model().services["s"].spec.backends[2..].iter();
+    let backends = inventory.objects().services["s"].spec.backends[2..].iter();
     let backends: Vec<_> = backends.map(|b| (b.place.to_string(), b.weight, b.state)).collect();
     assert_eq!(backends, [("a".into(), 2, State::Active), ("b".into(), 1, State::Down)]);
 
-    let old = inventory.model().port_config("c").unwrap();
+    let old = &inventory.objects().endpoints["c"].spec;
     for (alias, is_incremental) in [("sql", true), ("app", false)] {
         let mut new = Arc::clone(old);
         Arc::make_mut(&mut new).aliases = vec![alias.into()];

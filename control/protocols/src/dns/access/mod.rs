@@ -19,7 +19,7 @@ use dataplane::ids::SegmentId;
 use dataplane::wire::protocol::{TCP, UDP};
 use hickory_proto::op::ResponseCode;
 use model::access::{EffectivePolicy, Member};
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use pipelines::tables::policy::{PendingLookup, PendingLookups, ResolvedAddresses};
 
 use super::message::Response;
@@ -109,7 +109,7 @@ impl Registry {
     }
 
     /// Adds or updates an endpoint. Returns its resolved addresses, if it has a domain rule.
-    pub fn set(
+    pub fn put(
         &mut self,
         model: &Model,
         endpoint: &Endpoint,
@@ -117,7 +117,7 @@ impl Registry {
         has_cluster_dns: bool,
     ) -> Option<Arc<ResolvedAddresses>> {
         let name = &endpoint.spec.name;
-        let member = Member::local(model, endpoint);
+        let member = Member::of_endpoint(model, endpoint);
         let policy = model.effective_policy(endpoint);
         let (mut answers, lookups) =
             self.take(name).map(|old| (old.answers, old.lookups)).unwrap_or_default();

@@ -26,7 +26,7 @@ impl Server {
     ) -> Arc<[SocketAddr]> {
         let resolvers = self.system_resolvers.upstreams(&self.helper, now);
         let ClientKey::Address(segment, client) = client else { return resolvers };
-        let host_server = self.zones.network(segment).and_then(|network| {
+        let host_server = self.zones.network_of(segment).and_then(|network| {
             self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
         });
         host_server.map(|server| server.upstreams(&resolvers)).unwrap_or(resolvers)

@@ -33,7 +33,7 @@ impl Server {
         }
         let Some(name) = &lowercase_name(&request.question.name) else { return false };
         let has_one_label = !name.strip_prefix(TASKS_PREFIX).unwrap_or(name).contains('.');
-        let networks = scope.iter().filter_map(|segment| self.zones.network(*segment));
+        let networks = scope.iter().filter_map(|segment| self.zones.network_of(*segment));
         let mut networks =
             networks.filter(|network| network.vni.is_some_and(|vni| vnis.contains(&vni.to_u32())));
         let is_in_domain =

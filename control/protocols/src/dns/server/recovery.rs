@@ -31,7 +31,7 @@ impl Server {
             Recipient::Gateway(GatewayClient { host, client, route, .. }) => {
                 let ReturnPath::Datagram { mac, own, room } = route else { return None };
                 let server = QueriedServer::Gateway {
-                    network: self.zones.network(self.zones.segment(host)?)?.spec.name.clone(),
+                    network: self.zones.network_of(self.zones.segment(host)?)?.spec.name.clone(),
                     address: own,
                     client_mac: mac.0,
                     max_response_len: room,

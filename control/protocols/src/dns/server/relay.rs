@@ -85,7 +85,7 @@ impl Server {
         querier: &Querier,
         scope: &[SegmentId],
     ) -> Option<Arc<[SocketAddr]>> {
-        let networks = scope.iter().filter_map(|segment| self.zones.network(*segment));
+        let networks = scope.iter().filter_map(|segment| self.zones.network_of(*segment));
         let subnets = networks.flat_map(|network| &network.spec.subnets);
         let mut own_addresses = Vec::from_iter(subnets.filter_map(|subnet| subnet.gateway));
         own_addresses.push(IpAddr::V4(*RESOLVER_ADDRESS.ip()));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dataplane::ids::SegmentId;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use model::Model;
+use model::objects::Model;
 
 use super::message::{MAX_UDP_PAYLOAD, edns_record};
 use super::*;

@@ -16,7 +16,7 @@ use base::clock::since_epoch;
 use dataplane::ids::SegmentId;
 use dataplane::time::Nanos;
 use model::access::EffectivePolicy;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use pipelines::packet::address::Socket;
 use pipelines::tables::connection_log::{Event, EventQueue, Judgement, LogWriter};
 use pipelines::tables::conntrack::Meter;

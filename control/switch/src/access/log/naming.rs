@@ -8,7 +8,7 @@ use std::sync::Arc;
 use config::policy::{Zone, protocol_word};
 use dataplane::wire::protocol;
 use model::access::Member;
-use model::{Model, Service};
+use model::objects::{Model, Service};
 use pipelines::packet::address::Socket;
 use pipelines::tables::connection_log::{Event, Judgement};
 use pipelines::tables::policy::{Direction, PublishedPorts, Ranges};

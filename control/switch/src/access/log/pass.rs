@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::time::Nanos;
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::connection_log::Event;
 use pipelines::tables::conntrack::{Meter, Table};
 use pipelines::tables::policy::Direction;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use derive_more::Display;
 use model::access::Member;
-use model::{Endpoint, Model};
+use model::objects::{Endpoint, Model};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -193,7 +193,7 @@ impl Attachment {
         Self {
             endpoint: spec.name.clone(),
             network: network.unwrap_or(&spec.network).clone(),
-            container: Party::of(&Member::local(model, endpoint)),
+            container: Party::of(&Member::of_endpoint(model, endpoint)),
         }
     }
 }

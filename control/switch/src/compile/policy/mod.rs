@@ -13,7 +13,7 @@ use std::sync::Arc;
 use base::hash::fnv1a;
 use dataplane::ids::SegmentId;
 use model::access::Member;
-use model::{Change, Endpoint, Model, Network};
+use model::objects::{Change, Endpoint, Model, Network};
 use pipelines::tables::policy::{Binding, Mode, Policy, Rules};
 use pipelines::tables::{Features, Role, Tables};
 
@@ -36,7 +36,7 @@ pub(crate) fn put_all(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, paths: &PeerPaths) {
     let names: BTreeSet<&str> = changes.iter().flat_map(affected_names).collect();
     let has_changed = |network: &&Arc<Network>| {
-        let config = model.network_config(&network.spec.name);
+        let config = &network.spec;
         names.contains(&*config.name) || config.policy.names().any(|name| names.contains(name))
     };
     let mut compiler = Compiler::new(tables, model, paths);
@@ -127,7 +127,7 @@ impl<'a> Compiler<'a> {
     /// `None` for an endpoint that has no rules, and is not observed.
     fn endpoint_acl(&mut self, network: &Network, endpoint: &'a Endpoint) -> Option<Rules> {
         let policy = self.model.effective_policy(endpoint);
-        let project = Member::local(self.model, endpoint).project();
+        let project = Member::of_endpoint(self.model, endpoint).project();
         let mut binding = self.paths.bindings.get(&endpoint.spec.name).cloned().unwrap_or_default();
         if !policy.has_rules() {
             binding.mode = Mode::Observe;
@@ -241,7 +241,7 @@ mod tests {
         let (mut old_rules, mut hits) = ([None, None], 0);
         for (step, (text, expected)) in (1..).zip(steps) {
             switch.apply_desired(&parse_desired(&text), step);
-            let (tables, model) = (&switch.tables, switch.inventory.model());
+            let (tables, model) = (&switch.tables, switch.inventory.objects());
             let new_rules = acl_snapshot(tables, model);
             let endpoint = model.endpoints.get("b");
             let addresses = endpoint.map(|port_b| (ipv6::link_local(port_b.mac).into(), 128));

@@ -6,7 +6,7 @@ use config::policy::{self, AccessRule, Policy, Subject, Zone};
 use config::service::BackendTarget;
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
-use model::{Model, Network};
+use model::objects::{Model, Network};
 use pipelines::tables::policy::{Binding, Condition, Direction, Ranges, Rule, Rules};
 
 use super::sets::{AddressSets, Side};

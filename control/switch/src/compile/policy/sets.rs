@@ -7,7 +7,7 @@ use config::policy::{Selection, Zone};
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 use model::access::Member;
-use model::{Model, Network, Service};
+use model::objects::{Model, Network, Service};
 use pipelines::packet::proxy_option::UNVERIFIED_LINK_LOCAL;
 use pipelines::tables::policy::{AddressSet, PublishedPorts, Ranges, SharedSet};
 
@@ -153,8 +153,7 @@ fn masqueraded_addresses<'m>(
     let mut includes_host = false;
     let mut multihomed = BTreeSet::new();
     for member in members.filter(|_| network.publishes) {
-        addresses
-            .extend(member.peer().and_then(|peer| model.peers.get(peer)?.spec.known_address()));
+        addresses.extend(member.peer().and_then(|peer| model.peers.get(peer)?.known_address()));
         // Another host relays it back.
         addresses.extend(
             model
@@ -203,7 +202,7 @@ pub(crate) fn published_ports(
         let mut hosts = Vec::from_iter(
             peers
                 .filter(|peer| is_serving(Some(&peer.spec.name)))
-                .filter_map(|peer| peer.spec.known_address()),
+                .filter_map(|peer| peer.known_address()),
         );
         if is_serving(None) {
             hosts.extend(own_addresses(model, &paths.host_addresses));
@@ -234,7 +233,7 @@ fn is_cluster_wide(
     model: &Model,
     paths: &PeerPaths,
     service: &Service,
-    peer: &model::Peer,
+    peer: &model::objects::Peer,
 ) -> bool {
     paths.cluster_peers.contains(&peer.spec.name)
         && model.networks.get(&service.spec.network).is_some_and(|network| network.vni.is_some())

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use config::policy::Zone;
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
-use model::Model;
+use model::objects::Model;
 use pipelines::tables::policy::Ranges;
 
 use crate::adjacency::HostAddresses;

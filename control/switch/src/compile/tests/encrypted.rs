@@ -38,8 +38,8 @@ fn unchanged_static_sas_keep_their_state_across_reloads() {
     let config = |sas: &[(&str, u32)]| config(directory.path(), sas);
     let first_config = config(&[("out", 257), ("in", 258), ("in", 259)]);
     let plan =
-        Inventory::default().plan(&Desired::of(&first_config, &[]).0, Duration::ZERO).unwrap();
-    let (model, mut paths) = (plan.next.model(), PeerPaths::default());
+        Inventory::default().plan_all(&Desired::of(&first_config, &[]).0, Duration::ZERO).unwrap();
+    let (model, mut paths) = (plan.next.objects(), PeerPaths::default());
     let peer = model.peers["b"].id;
     let mut tables = compile_all(model, &paths, SEED);
     let mut reload = |config: &Configuration, now| {
@@ -66,7 +66,7 @@ fn unchanged_static_sas_keep_their_state_across_reloads() {
     assert!(std::ptr::eq(old, new), "the sequence number is kept");
 
     let removal = [Change::PeerRemoved(Arc::clone(&model.peers["b"]))];
-    assert!(apply(&new_tables, &removal, model, &paths).inbound.is_empty());
+    assert!(apply_changes(&new_tables, &removal, model, &paths).inbound.is_empty());
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn tunnel_mode_reduces_the_peer_mtu_by_an_ip_header() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = config(directory.path(), &[("out", 257), ("in", 258)]);
     config.sas[0].tunnel = true;
-    let plan = Inventory::default().plan(&Desired::of(&config, &[]).0, Duration::ZERO).unwrap();
-    let (model, mut paths) = (plan.next.model(), PeerPaths::default());
+    let plan = Inventory::default().plan_all(&Desired::of(&config, &[]).0, Duration::ZERO).unwrap();
+    let (model, mut paths) = (plan.next.objects(), PeerPaths::default());
     paths.install_static_sas(model, &StaticSa::load_all(&config, 1).unwrap(), NOW);
     let tables = compile_all(model, &paths, SEED);
     assert_eq!(tables.port(model.peers["b"].id).mtu.bytes(), 1408 - 20);

@@ -15,7 +15,7 @@ fn tunnel_headers_are_updated_when_next_hops_are_resolved() {
                 [[peer]]\nname = \"c\"\naddress = \"2001:db8::13\"\n\
                 [[network]]\nname = \"web\"\ndriver = \"overlay\"\n";
     let inventory = inventory_of(text);
-    let model = inventory.model();
+    let model = inventory.objects();
     let (b, c) = (model.peers["b"].id, model.peers["c"].id);
 
     let socket_tables = tables_of(model);

@@ -48,7 +48,7 @@ fn service_tables_track_added_moved_and_removed_backends() {
         let (old_ring, old_revision) = (service_pointer(&switch.tables), switch.tables.served);
         switch.apply_desired(&parse_desired(&text), step);
         let TestSwitch { inventory, tables } = &switch;
-        let segment = inventory.model().networks["web"].id;
+        let segment = inventory.objects().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
         let backend_counts: Vec<_> =
             services.all().map(|(_, service)| service.backends().len()).collect();
@@ -76,7 +76,7 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
         let tables =
-            tables_of(inventory_of(&format!("{text}{LOCAL_BACKEND}{REMOTE_BACKEND}")).model());
+            tables_of(inventory_of(&format!("{text}{LOCAL_BACKEND}{REMOTE_BACKEND}")).objects());
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()

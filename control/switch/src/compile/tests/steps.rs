@@ -157,8 +157,8 @@ fn sorted_changes(changes: &[Change]) -> Vec<String> {
 }
 
 fn assert_same_plan(plan: &Plan, full: &Plan) {
-    let Plan { next, changes, records, vnis, drains, published, retired } = plan;
-    assert_eq!(next.model(), full.next.model());
+    let Plan { next, changes, records, vnis, drains, published, retired, .. } = plan;
+    assert_eq!(next.objects(), full.next.objects());
     assert_eq!(sorted_changes(changes), sorted_changes(&full.changes));
     assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
     assert_eq!(published, &full.published);
@@ -169,7 +169,7 @@ fn assert_same_plan(plan: &Plan, full: &Plan) {
     assert_eq!(by_address(records), by_address(&full.records));
     assert!(next.ipam().leases().eq(full.next.ipam().leases()));
     assert_eq!(next.test_snapshot(), full.next.test_snapshot());
-    assert_eq!(Model::diff(full.next.model(), next.model()), []);
+    assert_eq!(Model::diff(full.next.objects(), next.objects()), []);
 }
 
 proptest! {
@@ -181,7 +181,7 @@ proptest! {
         let desired = full_desired(&[]).unwrap();
         let mut switch = TestSwitch::new(3);
         switch.apply_desired(&desired, 0);
-        let mut zones = Zones::of(switch.inventory.model());
+        let mut zones = Zones::of(switch.inventory.objects());
         let mut validator: ObjectValidator = desired.into_validator();
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
@@ -198,7 +198,7 @@ proptest! {
             let step = step_of(kind, old, new_json.clone());
             // The daemon refuses to remove a peer that still has remotes.
             let has_remotes = matches!(&step, Update::Peer { new: None, old: Some(old) }
-                if inventory.model().peers.get(&old.name).is_some_and(|p| !p.segments.is_empty()));
+                if inventory.objects().peers.get(&old.name).is_some_and(|p| !p.segments.is_empty()));
             if has_remotes {
                 continue;
             }
@@ -206,16 +206,16 @@ proptest! {
             let desired = full_desired(&stored);
             if kind != Kind::Remote {
                 let [full, partial] = [desired.clone(), desired_keeping_remotes(&validator, stored)]
-                    .map(|desired| inventory.plan(&desired?, now).ok());
+                    .map(|desired| inventory.plan_all(&desired?, now).ok());
                 match (partial, full) {
-                    (Some(plan), _) if inventory.affects_remotes(&plan) => {}
+                    (Some(plan), _) if inventory.invalidates_remotes(&plan) => {}
                     (Some(plan), Some(full)) => assert_same_plan(&plan, &full),
                     (partial, full) => prop_assert_eq!(partial.is_some(), full.is_some()),
                 }
             }
             prop_assert_eq!(validator.apply(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
-            let plan = match (inventory.plan_update(&step, now), inventory.plan(&desired, now)) {
+            let plan = match (inventory.plan_update(&step, now), inventory.plan_all(&desired, now)) {
                 (Ok(None), full) => full.ok(),
                 (Ok(Some(plan)), Ok(full)) => Some(plan).inspect(|plan| assert_same_plan(plan, &full)),
                 (Err(errors), Err(full_errors)) if errors == full_errors => None,
@@ -225,8 +225,8 @@ proptest! {
                 validator.apply(&step.inverse()).unwrap();
                 continue;
             };
-            let model = plan.next.model();
-            zones.follow(plan.changes.clone(), model.clone());
+            let model = plan.next.objects();
+            zones.update(plan.changes.clone(), model.clone());
             prop_assert_eq!(zones.dump_lines(), Zones::of(model).dump_lines());
             switch.apply(plan);
             objects = new_objects;

@@ -14,7 +14,7 @@ use pipelines::tables::Tables;
 use super::{AttachError, DEVICE_GONE, OffloadContext, attach_to_veth, parent, vxlan};
 use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::{BackendReason, IoBackend};
-use crate::plane::port::{Device, Owner, Port};
+use crate::plane::port::{Device, Port, PortOwner};
 use crate::plane::port_spec::PortSpec;
 
 #[derive(Debug, Default)]
@@ -105,12 +105,12 @@ pub(super) fn inherited_veth(tables: &Tables, port: &Port) -> Option<offload::De
 /// parent whose MTU is too small.
 fn needs_workers(port: &Port) -> bool {
     port.mirror.is_some()
-        || match &port.owner {
-            Owner::Endpoint(endpoint) => {
+        || match port.owner() {
+            PortOwner::Endpoint(endpoint) => {
                 endpoint.spec.limits.egress.is_some() || endpoint.spec.limits.ingress.is_some()
             }
-            Owner::Uplink(_) => port.narrow.is_some(),
-            Owner::Underlay(_) => false,
+            PortOwner::Uplink(_) => port.narrow.is_some(),
+            PortOwner::Underlay(_) => false,
         }
 }
 

@@ -13,7 +13,7 @@ use dataplane::counters::PortCounters;
 use dataplane::drops;
 use dataplane::flows::{DeviceId, Hook, Programs};
 use dataplane::port::tap::device as tap;
-use model::{Model, Network};
+use model::objects::{Model, Network};
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 

@@ -7,7 +7,7 @@ use netdev::xdp::InheritedPins;
 
 use super::device_check::DeviceCheck;
 use super::queues::hold_previous_program;
-use super::{Device, Owner, Port, PortQueues, RETRY_INTERVAL, UnderlayPort};
+use super::{Device, Port, PortOwner, PortQueues, RETRY_INTERVAL, UnderlayPort};
 use crate::plane::device::DeviceError;
 use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenRequest};
@@ -89,11 +89,11 @@ impl Port {
     pub(in crate::plane) fn update_spec(
         &mut self,
         plane: &Plane,
-        owner: Owner,
+        owner: PortOwner,
         spec: PortSpec,
     ) -> Result<(), WorkerError> {
-        self.owner = owner;
-        if self.limits.update(&self.owner) && self.open_generation().is_some() {
+        self.set_owner(owner);
+        if self.limits.update(&self.object) && self.open_generation().is_some() {
             let result = PortQueues::new(plane, self).add_limiters();
             self.close_on_error(plane, result)?;
         }

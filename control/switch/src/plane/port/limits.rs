@@ -7,7 +7,7 @@ use dataplane::ids::{PortId, WorkerId};
 use dataplane::port::limited::{self, Limited};
 use dataplane::worker::WorkerError;
 
-use super::Owner;
+use super::PortOwner;
 use crate::plane::Plane;
 
 type BoxedQueue = Box<dyn dataplane::port::Port>;
@@ -19,8 +19,8 @@ pub(super) struct RateLimits(Option<Arc<limited::Limits>>);
 impl RateLimits {
     /// Applies the endpoint's current rate limits. Returns true if it had none before, in which
     /// case open queues need a [limiter](Self::limiter).
-    pub(super) fn update(&mut self, owner: &Owner) -> bool {
-        let Owner::Endpoint(endpoint) = owner else { return false };
+    pub(super) fn update(&mut self, owner: &PortOwner) -> bool {
+        let PortOwner::Endpoint(endpoint) = owner else { return false };
         let Limits { egress, ingress, .. } = endpoint.spec.limits;
         let is_first_limit = self.0.is_none() && (egress.is_some() || ingress.is_some());
         if is_first_limit {

@@ -15,9 +15,9 @@ use dataplane::port::af_packet::socket::{Frames, Socket};
 use dataplane::port::af_packet::spread;
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
-use model::Model;
+use model::objects::Model;
 
-use super::{Device, Owner, Port, PortQueues};
+use super::{Device, Port, PortOwner, PortQueues};
 use crate::plane::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use crate::plane::port_error::PortError;
 use crate::plane::saturation::{SIGNAL_INTERVAL, Saturation};
@@ -88,7 +88,7 @@ impl Port {
     }
 
     fn needs_readers(&self, model: &Model, now: Nanos) -> bool {
-        let Owner::Endpoint(endpoint) = &self.owner else { return false };
+        let PortOwner::Endpoint(endpoint) = &self.object else { return false };
         let network = || model.networks.get(&endpoint.spec.network);
         is_within(self.readers.saturation.last(), SIGNAL_INTERVAL, now)
             && self.can_change_readers(now)
