@@ -148,7 +148,14 @@ impl Object {
         load_attrs.license = address_of(c"Dual MIT/GPL".as_ptr());
         // SAFETY: the instructions and the licence outlive the call, which returns a new
         // descriptor.
-        unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
+        let mut result = unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) };
+        // Before Linux 5.18, XDP has no frames in several buffers, and the flag is unknown.
+        if flags == BPF_F_XDP_HAS_FRAGS && matches!(result, Err(Errno::INVAL)) {
+            attributes.__bindgen_anon_3.prog_flags = 0;
+            // SAFETY: as above.
+            result = unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) };
+        }
+        result.map_err(|source| {
             // The log is requested only on a retry, since a log overflow makes the kernel reject a
             // valid program.
             let mut log = [0_u8; 4096];

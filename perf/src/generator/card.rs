@@ -41,8 +41,9 @@ pub(super) struct Role<'a> {
     pub(super) sends: Option<(usize, SendBackend)>,
     /// The direction that it receives, and that direction's frames.
     pub(super) receives: Option<(usize, Selection<'a>)>,
-    /// Whether to use packet sockets if another generator has the XDP hook, or a socket a queue.
-    pub(super) may_share: bool,
+    /// Whether to use packet sockets if the kernel refuses the XDP program, another generator has
+    /// the XDP hook, or a socket has a queue.
+    pub(super) may_fall_back: bool,
 }
 
 /// An open device.
@@ -89,8 +90,17 @@ impl Card {
         let attached = role.receives.map(|(_, frames)| Selector::attach(link.index, frames));
         let (selector, fallback) = match attached.transpose() {
             // Any other program might take the frames before a packet socket gets them.
-            Err(xdp::Error::Occupied { name, .. }) if role.may_share && name == PROGRAM_NAME => {
+            Err(xdp::Error::Occupied { name, .. })
+                if role.may_fall_back && name == PROGRAM_NAME =>
+            {
                 (None, Some(format!("another generator receives on {}", link.name)))
+            }
+            Err(xdp::Error::Refused { .. }) if role.may_fall_back => {
+                let reason = format!(
+                    "the kernel refuses the XDP program for {}, which needs eBPF and Linux 5.18",
+                    link.name
+                );
+                (None, Some(reason))
             }
             result => (result.map_err(ClaimError::from)?, None),
         };
@@ -125,7 +135,7 @@ impl Card {
     ) -> Result<Vec<AssignedPort>, DeviceError> {
         let uses_xdp = matches!(role.sends, Some((_, SendBackend::AfXdp)));
         let mut ports = match self.open_xdp_ports(role, umem, (cores, uses_xdp)) {
-            Err(DeviceError::Socket(error)) if error.is_busy() && role.may_share => {
+            Err(DeviceError::Socket(error)) if error.is_busy() && role.may_fall_back => {
                 self.selector = None;
                 let reason = format!("another AF_XDP socket uses {}", self.link.name);
                 self.fallback = Some(reason);
@@ -188,7 +198,7 @@ impl Card {
         (cores, sends): (usize, bool),
     ) -> Result<Vec<AssignedPort>, DeviceError> {
         let tx_queues = if sends { u32::try_from(cores).unwrap_or(u32::MAX) } else { 0 };
-        let timeout = if role.may_share { FALLBACK_TIMEOUT } else { BUSY_TIMEOUT };
+        let timeout = if role.may_fall_back { FALLBACK_TIMEOUT } else { BUSY_TIMEOUT };
         let mut ports = Vec::new();
         for number in 0..tx_queues.max(self.rx_queues) {
             let receives = number < self.rx_queues;

@@ -94,7 +94,7 @@ pub(super) fn roles<'a>(
     receiver: Option<(DeviceRef<'a>, Selection<'a>)>,
 ) -> Result<Vec<Role<'a>>, DeviceError> {
     let sending =
-        Role { device: sender, sends: Some((0, backend)), receives: None, may_share: false };
+        Role { device: sender, sends: Some((0, backend)), receives: None, may_fall_back: false };
     let Some((device, selection)) = receiver else { return Ok(vec![sending]) };
     let receives = Some((0, selection));
     if device.device == sender.device && device.netns.identity()? == sender.netns.identity()? {

@@ -83,7 +83,7 @@ impl Reflector {
     pub fn open(device: DeviceRef<'_>, cancel: &Cancel) -> Result<Self, SetupError> {
         let receives = Some((0, Selection::Reflected { max_runs: MAX_SESSIONS }));
         let role =
-            Role { device, sends: Some((0, SendBackend::AfXdp)), receives, may_share: false };
+            Role { device, sends: Some((0, SendBackend::AfXdp)), receives, may_fall_back: false };
         let (devices, mut cores) = devices::open_cores(&[role], 1)?;
         wait_for_link(&devices.cards[0], cancel)?;
         let (io, transmit_ports) = cores.remove(0);

@@ -182,7 +182,7 @@ impl<'a> Setup<'a> {
             first.receives = Some((1, *reverse));
             second.sends = Some((1, self.backend));
         }
-        Ok(roles.into_iter().map(|role| Role { may_share: true, ..role }).collect())
+        Ok(roles.into_iter().map(|role| Role { may_fall_back: true, ..role }).collect())
     }
 
     fn check_cores(&self, roles: &[Role<'_>]) -> Result<(), SetupError> {

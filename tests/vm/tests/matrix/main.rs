@@ -91,6 +91,6 @@ mod full {
             ipv6_overlay_offload, service_flows, bpf_programs;
 
         linux_5_10_virtio(Linux5_10, Virtio, Two):
-            overlay_udp, parent, published, esp_in_udp, bridge_auto;
+            service_added, overlay_udp, parent, parent_af_xdp, restarts, published, esp_in_udp, bridge_auto;
     }
 }
