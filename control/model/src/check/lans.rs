@@ -1,7 +1,7 @@
 //! Warnings about cards, and about networks that have a LAN port.
 
 use config::service::BackendTarget;
-use config::{Configuration, Io, ParentKind, Subnet};
+use config::{Configuration, Io, ParentKind, PortConfig, Subnet};
 
 use super::{Warning, links};
 use crate::objects::{Endpoint, Model, Network};
@@ -13,6 +13,7 @@ pub fn file_warnings(file: &Configuration, model: &Model) -> Vec<Warning> {
         warnings.extend(missing_lan_key(model, endpoint));
         warnings.extend(address_without_mac(endpoint));
     }
+    warnings.extend(file.ports.iter().filter_map(|port| derived_guest_mac(model, port)));
     for network in model.networks.values().filter(|network| model.has_lan_port(&network.spec.name))
     {
         warnings.extend(unreachable_lan(model, network));
@@ -57,6 +58,18 @@ fn address_without_mac(card: &Endpoint) -> Option<Warning> {
     );
     let fix = "remove `address`, or add that host's `mac`";
     Some(Warning::new("port", &card.spec.name, problem, fix))
+}
+
+/// A file's guest keeps its default MAC address, since a virtual machine may be using it.
+fn derived_guest_mac(model: &Model, port: &PortConfig) -> Option<Warning> {
+    let parent = model.networks.get(&port.network)?.spec.parent.as_ref()?;
+    let problem = format!(
+        "a guest of another host on the LAN of {} can have the same MAC address",
+        parent.device
+    );
+    let fix = "add a `mac` that is unique on the LAN, and use it in the virtual machine";
+    (port.is_guest && port.mac.is_none() && port.addresses.is_empty())
+        .then(|| Warning::new("port", &port.name, problem, fix))
 }
 
 fn unreachable_lan(model: &Model, network: &Network) -> Option<Warning> {

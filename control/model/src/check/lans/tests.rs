@@ -35,6 +35,17 @@ fn card_without_the_lan_key_is_reported_unless_its_frames_pass() {
 }
 
 #[test]
+fn guest_of_a_parent_needs_a_mac_or_an_address() {
+    let guest =
+        |keys| format!("[[port]]\nname = \"vm\"\nnetwork = \"n\"\nkind = \"guest\"\n{keys}");
+    let parent = format!("{BRIDGE}parent = \"eth2\"");
+    assert_fixes(&guest(""), &parent, LAN, &["unique on the LAN"]);
+    assert_fixes(&guest("mac = \"02:67:00:00:00:01\""), &parent, LAN, &[]);
+    assert_fixes(&guest("address = \"192.0.2.67/24\""), &parent, LAN, &[]);
+    assert_fixes(&guest(""), BRIDGE, LAN, &[]);
+}
+
+#[test]
 fn network_keys_that_cut_off_a_lan_are_reported() {
     for (keys, fix) in [
         ("isolated = true", "`isolated`"),
