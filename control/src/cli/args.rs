@@ -221,7 +221,7 @@ pub(super) enum Command {
     /// Run the network driver for Docker Engine: `docker network create -d heddle web`.
     ///
     /// Translates the engine's requests into networks, endpoints and services of the local daemon.
-    /// Start it before Docker Engine, which does not wait for it.
+    /// Start it before Docker Engine, whose requests wait at most 15 s for it.
     DockerPlugin {
         /// Plugin socket that the engine connects to. The file name is the driver name.
         #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/heddle.sock")]
