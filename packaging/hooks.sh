@@ -6,12 +6,23 @@
 plugin_state=/var/lib/heddle/swarm
 # The groups for full and for read-only API access.
 groups="heddle heddle-view"
+packaged_program=/usr/bin/heddle
+# What `heddle setup` installs on a host without the package, and its list of those files.
+local_program=/usr/local/bin/heddle
+setup_record=/usr/local/lib/heddle/installed.json
 
 # The argument is the command that starts a unit: systemctl, or a distribution's wrapper.
 after_installation() {
     for group in $groups; do
         getent group "$group" >/dev/null || groupadd --system "$group"
     done
+    if [ -e $setup_record ]; then
+        replace_local_installation
+        return
+    fi
+    if [ -e $local_program ] && [ "$(readlink -f $local_program)" != $packaged_program ]; then
+        echo "heddle: $local_program hides the package's program. Remove it with 'rm $local_program'" >&2
+    fi
     has_systemd || return 0
     systemctl --system daemon-reload >/dev/null || true
     if systemctl --quiet is-active heddle.service; then
@@ -20,6 +31,15 @@ after_installation() {
             echo "heddle: the old version keeps running until 'heddle upgrade' or 'systemctl restart heddle'" >&2
     elif systemctl --quiet is-enabled heddle.service; then
         "$1" start heddle.service >/dev/null || true
+    fi
+}
+
+# The files of `heddle setup` would hide the package's. This removes those in its record, and upgrades a running daemon.
+replace_local_installation() {
+    if $packaged_program setup --install-only; then
+        echo "heddle: in a shell that still looks for $local_program, run 'hash -r'"
+    else
+        echo "heddle: the package is not in use yet. Correct the above, and run '$packaged_program setup --install-only'" >&2
     fi
 }
 
@@ -49,7 +69,7 @@ purge() {
     remove_state
     rm -rf /run/heddle /run/heddle.failed /etc/heddle/heddle.conflist /etc/cni/net.d/10-heddle.conflist
     case $(readlink /opt/cni/bin/heddle) in
-    /usr/bin/heddle | /usr/lib/cni/heddle) rm /opt/cni/bin/heddle ;;
+    "$packaged_program" | /usr/lib/cni/heddle) rm /opt/cni/bin/heddle ;;
     esac
     for group in $groups; do
         if getent group "$group" >/dev/null && command -v groupdel >/dev/null; then
