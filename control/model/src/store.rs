@@ -75,7 +75,8 @@ const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new
 pub enum Error {
     #[error("{}: {source}", path.display())]
     Directory { path: PathBuf, source: std::io::Error },
-    #[error("{}: in use by another heddle; give each its own [host] state directory", path.display())]
+    #[error("{}: in use by another heddle; stop that one, as with `systemctl stop heddle`, \
+         or give each its own [host] state directory", path.display())]
     InUse { path: PathBuf },
     #[error("{}: written in format {found}, and this version reads up to {FORMAT_VERSION}", path.display())]
     Newer { path: PathBuf, found: u64 },

@@ -299,6 +299,9 @@ pub fn run_with(
 fn describe_data_path(heddle: &Path, switch: &switch::Switch) -> Result<report::Row> {
     let flows = query::show_json(heddle, &switch.api, "flows")?;
     let note = match flows["unavailable"].as_str() {
+        None if flows["ports"].as_array().is_some_and(Vec::is_empty) => {
+            "workers only: flow offload is available, but not for these kinds of port".to_owned()
+        }
         None => "flow offload, and workers for other packets".to_owned(),
         Some(reason) => format!("workers only, without flow offload: {reason}"),
     };

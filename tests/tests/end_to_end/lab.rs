@@ -27,7 +27,11 @@ fn assert_scenario_passes(scenario: &str) {
     let rows = report["rows"].as_array().unwrap();
     let failures: Vec<_> = rows.iter().filter(|row| row["passed"] != true).collect();
     assert!(rows.len() >= 10 && failures.is_empty(), "{failures:#?}");
-    assert_contains(rows.last().unwrap()["note"].as_str().unwrap(), "flow offload, and workers");
+    let data_path = match scenario {
+        "bridge" | "overlay" => "flow offload, and workers",
+        _ => "flow offload is available",
+    };
+    assert_contains(rows.last().unwrap()["note"].as_str().unwrap(), data_path);
     assert!(status.success(), "{status}");
     println!("figure: lab {scenario} takes {:.1} s", report["seconds"].as_f64().unwrap());
     assert_nothing_is_left(&prefix);

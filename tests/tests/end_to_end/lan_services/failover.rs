@@ -64,7 +64,7 @@ impl Pair {
         let command = format!("{} --api {}", heddle().display(), client.socket().display());
         let config = KEEPALIVED_CONF
             .replace("/var/lib/heddle/keepalived.fifo", fifo.to_str().unwrap())
-            .replace("/usr/bin/heddle", &command)
+            .replace("\"heddle service", &format!("\"{command} service"))
             // The directories of the build need not belong to root.
             .replace("enable_script_security", "")
             .replace("priority 100", ["priority 150", "priority 100"][index]);
