@@ -83,7 +83,7 @@ gateway_mode = "routed"
 network = "web"
 name = "a"
 kind = "memory"
-acl = "allow out to internet"
+acl = "allow out to 192.0.2.0/24"
 dhcp_server = true
 
 [[port]]
@@ -101,7 +101,7 @@ network = "web"
 name = "www"
 vip = "10.0.9.200"
 ports = [80]
-backends = ["a"]
+backends = [{ endpoint = "a" }]
 forwarding = "direct"
 "#;
 
