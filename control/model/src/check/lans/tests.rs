@@ -41,7 +41,9 @@ fn guest_of_a_parent_needs_a_mac_or_an_address() {
     let parent = format!("{BRIDGE}parent = \"eth2\"");
     assert_fixes(&guest(""), &parent, LAN, &["unique on the LAN"]);
     assert_fixes(&guest("mac = \"02:67:00:00:00:01\""), &parent, LAN, &[]);
-    assert_fixes(&guest("address = \"192.0.2.67/24\""), &parent, LAN, &[]);
+    let with_subnet = format!("{parent}\nsubnets = [\"192.0.2.0/24\"]");
+    let machine = "mac = \"02:67:00:00:00:02\"";
+    assert_fixes(&guest("address = \"192.0.2.67\""), &with_subnet, machine, &[]);
     assert_fixes(&guest(""), BRIDGE, LAN, &[]);
 }
 
