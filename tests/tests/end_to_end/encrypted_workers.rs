@@ -40,6 +40,9 @@ fn adding_readers_neither_loses_nor_reorders_datagrams() {
     let receiver = testbed.container(1).udp_receiver(("0.0.0.0", 0), TIMEOUT);
     set_socket_recv_buffer_size_force(&receiver, 8 << 20).unwrap();
     let sender = connect(&testbed, 0, &receiver);
+    // A socket that joins a group only under load rarely loses a frame, so check the cause too.
+    let sockets = Netns::open(testbed.host(0).own_netns()).unwrap().sh("ss --packet --extended");
+    assert_contains_all(&sockets, &["fanout("]);
     saturate(&mut testbed, 0, &sender, |sender| {
         for expected in 0..4 * BURST {
             let mut number = [0; 4];

@@ -90,7 +90,7 @@ fn two_hosts_carry_an_encrypted_service_with_a_published_port() {
     let fetch =
         |address: &str| format!("socat -T 1 -u TCP:{address},connect-timeout=1 - | grep served");
     for host in ["192.0.2.11", "192.0.2.12"] {
-        let line = fetch(&format!("{host}:8080")) + "; true";
+        let line = fetch(&format!("{host}:8080")) + " || true";
         wait_until(&line, || router.sh(&line).contains("served"));
     }
     let vip = first.run("heddle service inspect site");

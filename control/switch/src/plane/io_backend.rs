@@ -343,7 +343,12 @@ fn packet_sockets(
     let options = Options { sockets, frames, membership, ..Options::default() };
     let is_receiver = matches!(frames, Frames::All | Frames::ForOthers);
     let filter = is_receiver.then(|| offload_filter(request)).flatten();
-    Ok(request.netns.within(|| socket::open_filtered(request.link.index, &options, filter))??)
+    let index = request.link.index;
+    let can_add_readers = sockets == 1 && request.saturation.is_some();
+    if can_add_readers {
+        return Ok(vec![request.netns.within(|| spread::open_single(index, &options, filter))??]);
+    }
+    Ok(request.netns.within(|| socket::open_filtered(index, &options, filter))??)
 }
 
 fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {

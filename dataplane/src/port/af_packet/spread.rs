@@ -6,6 +6,7 @@
 //! order, drain those sockets before reading the others.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::slice;
 
 use aya::include_bytes_aligned;
 use netdev::bpf::Object;
@@ -19,9 +20,35 @@ static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../../xdp/spread.o");
 /// The placeholder for the number of sockets that get flows.
 const SOCKET_COUNT: i32 = 0x736f_6300;
 
+/// Opens one socket, as [`open_filtered`](socket::open_filtered) does, from which [`scatter`] can
+/// take the frames without loss.
+///
+/// It joins a fanout group before it receives anything. The kernel removes a socket's own hook
+/// before it adds the group's (`fanout_add`), and a frame that arrives in between is lost.
+///
+/// # Errors
+/// The step that the kernel refused.
+pub fn open_single(
+    index: u32,
+    options: &Options,
+    filter: Option<BorrowedFd<'_>>,
+) -> Result<Socket, SocketError> {
+    let to_error = |step| move |source| SocketError { index, step, source };
+    let socket = socket::open_bound(index, options)?;
+    match fanout::ensure_group(&socket) {
+        // Before Linux 6.13, the device must be up. `scatter` tries again.
+        Ok(_) | Err(Errno::INVAL) => {}
+        Err(error) => return Err(to_error("PACKET_FANOUT")(error)),
+    }
+    socket::attach_filters(slice::from_ref(&socket), options.frames, filter)
+        .map_err(to_error("attach a filter"))?;
+    Ok(socket)
+}
+
 /// Opens sockets that take over all frames from `old`, the only socket of the device `index` in the
 /// calling thread's namespace. Each flow stays on one of them. `filter` is as for
-/// [`open_filtered`](socket::open_filtered).
+/// [`open_filtered`](socket::open_filtered). Unless `old` is from [`open_single`], a frame can be
+/// lost.
 ///
 /// # Errors
 /// The step that the kernel refused. `old` then still gets all frames.
