@@ -20,7 +20,6 @@
  * Headers are rewritten with helpers, since direct packet access would unclone packets that stay unchanged. */
 #include "checksum.h"
 #include "generated/conntrack_parameters.h"
-#include "generated/loader.h"
 #include "neighbors.h"
 #ifdef HAS_SERVICE_FLOWS
 #include "services.h"
@@ -422,4 +421,11 @@ SEC("classifier") int heddle_inner(struct __sk_buff *skb)
     if (!flows || target != slot_mark(flows, target))
         return TC_ACT_SHOT;
     return to_device(skb, &flows->underlay, &flow_at(flows, target)->decision.result);
+}
+
+/* Is never attached. It succeeds if the kernel's tunnel keys have a local address. */
+SEC("classifier") int heddle_probe(struct __sk_buff *skb)
+{
+    struct bpf_tunnel_key key = {};
+    return bpf_skb_set_tunnel_key(skb, &key, sizeof key, 0) ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }

@@ -2,6 +2,7 @@
  * it. */
 #pragma once
 #include "generated/flow_table.h"
+#include "generated/loader.h"
 #include "generated/offload.h"
 #include "tc.h"
 
@@ -51,11 +52,6 @@ INLINE u64 hash_unmarked(const struct table *table, struct fields *key, u64 pair
     return hash;
 }
 
-INLINE u32 first_slot(u64 hash)
-{
-    return FIELD_GET(HASH_SLOT, hash) & ~(BUCKET_SLOTS - 1);
-}
-
 /* Masks an index at its use. Linux 6.1's verifier forgets bounds that the compiler knows, such as those of a spilled
  * value. */
 INLINE u64 mask_index(u64 power_of_two, u64 index)
@@ -64,9 +60,20 @@ INLINE u64 mask_index(u64 power_of_two, u64 index)
     return index & (power_of_two - 1);
 }
 
+/* The map's value has fewer slots than `struct table` on a kernel that limits its size. */
+INLINE u64 mask_slot(u64 slot)
+{
+    return mask_index(SLOTS, slot & LOADED(SLOT_MASK));
+}
+
+INLINE u32 first_slot(u64 hash)
+{
+    return mask_slot(FIELD_GET(HASH_SLOT, hash)) & ~(BUCKET_SLOTS - 1);
+}
+
 INLINE struct flow *flow_at(struct table *table, u32 slot)
 {
-    return &table->slots[mask_index(SLOTS, slot)];
+    return &table->slots[mask_slot(slot)];
 }
 
 /* The slot of the live flow with a hash.

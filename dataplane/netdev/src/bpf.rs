@@ -39,22 +39,9 @@ pub struct LoadError {
 pub type Shape = [u32; 5];
 
 impl Object {
-    /// Parses a BPF object and creates its maps. With a `directory`, it reuses the maps that are
-    /// pinned there, and creates and pins only those that are missing or have another type or size.
+    /// Parses a BPF object, and obtains its maps from [`open_map`].
     pub fn open(bytes: &[u8], directory: Option<&Path>) -> Result<Self, Errno> {
-        Self::with_maps(bytes, |name, shape| {
-            let Some(path) = directory.map(|directory| directory.join(name)) else {
-                return create_map(name, shape);
-            };
-            match open_pinned(&path) {
-                Ok(map) if shape_of(map.as_fd())?[..4] == shape[..4] => return Ok(map),
-                Ok(_) => rustix::fs::unlink(&path)?,
-                Err(Errno::NOENT) => {}
-                Err(error) => return Err(error),
-            }
-            let map = create_map(name, shape)?;
-            pin(map.as_fd(), &path).map(|()| map)
-        })
+        Self::with_maps(bytes, |name, shape| open_map(directory, name, shape))
     }
 
     /// Parses a BPF object that has a single map, and creates that map with exactly these entries
@@ -168,6 +155,22 @@ impl Object {
             LoadError { source, log: log.trim_end_matches(['\0', '\n']).to_owned() }
         })
     }
+}
+
+/// Creates a map. With a `directory`, it reuses the one that is pinned there, and creates and pins
+/// one only if that is missing or has another type or size.
+pub fn open_map(directory: Option<&Path>, name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
+    let Some(path) = directory.map(|directory| directory.join(name)) else {
+        return create_map(name, shape);
+    };
+    match open_pinned(&path) {
+        Ok(map) if shape_of(map.as_fd())?[..4] == shape[..4] => return Ok(map),
+        Ok(_) => rustix::fs::unlink(&path)?,
+        Err(Errno::NOENT) => {}
+        Err(error) => return Err(error),
+    }
+    let map = create_map(name, shape)?;
+    pin(map.as_fd(), &path).map(|()| map)
 }
 
 /// Creates a BPF map. The values of an array map start as zero.

@@ -33,6 +33,7 @@ const PARENT_FILTER: &str = "heddle_lan";
 
 const GUEST_FILTER: &str = "heddle_vm_match";
 const GUEST_CLASSIFIER: &str = "heddle_vm";
+const TUNNEL_PROBE: &str = "heddle_probe";
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 /// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that
 /// the loader replaces by its offset.
@@ -45,6 +46,8 @@ const SKB_IP_SUMMED: i32 = 0x736b_6202;
 /// The placeholders for whether the programs have each conntrack table.
 const HAS_NAT: i32 = 0x7462_6c00;
 const HAS_ACLS: i32 = 0x7462_6c01;
+/// The placeholder for one less than the flow table's capacity.
+const SLOT_MASK: i32 = 0x7462_6c02;
 
 static FLOWS_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
@@ -122,8 +125,9 @@ impl Programs {
         let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
         // Removes an obsolete map that commit 713f164 pinned.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
-        let object = Object::open(FLOWS_OBJECT, directory.as_deref()).map_err(io::Error::from)?;
-        let table = Table::mmap(map_of(&object, TABLE_MAP)?, map_of(&object, "neighbors")?, seed)?;
+        let object = open_flows_object(directory.as_deref()).map_err(io::Error::from)?;
+        let flows = map_of(&object, TABLE_MAP)?;
+        let table = Table::mmap(flows, is_small_table(flows), map_of(&object, "neighbors")?, seed)?;
         let mut programs = Self {
             program_fds: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
             table: Arc::new(table),
@@ -143,6 +147,16 @@ impl Programs {
     /// with invalid offsets take the slow path, which drops them.
     pub const fn validates_checksums(&self) -> bool {
         self.skb_layout.is_some()
+    }
+
+    /// Whether the kernel can run the program of [`Hook::Tunnel`]. Before Linux 6.0, a program can
+    /// neither read nor set a tunnel packet's local address.
+    pub fn supports_tunnels(&self) -> Result<bool, Error> {
+        const LOOPBACK_INDEX: u32 = 1;
+        const TC_ACT_SHOT: u32 = 2;
+        let result = bpf::test_run(self.program(TUNNEL_PROBE)?, LOOPBACK_INDEX, &[0; 64]);
+        let (action, _) = result.map_err(|errno| Error::Program(TUNNEL_PROBE.to_owned(), errno))?;
+        Ok(action != TC_ACT_SHOT)
     }
 
     /// Whether an earlier process has left a pinned flow table in this [`Pins`] directory.
@@ -325,7 +339,9 @@ impl Programs {
     ) -> Result<OwnedFd, Errno> {
         let offsets = self.skb_layout.unwrap_or_default();
         let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
-        object.load(name, &[&replacements, constants].concat()).map_err(|error| error.source)
+        let slot_mask = i32::try_from(self.table.capacity() - 1).map_err(|_| Errno::OVERFLOW)?;
+        let replacements = [&replacements[..], &[(SLOT_MASK, slot_mask)], constants].concat();
+        object.load(name, &replacements).map_err(|error| error.source)
     }
 }
 
@@ -340,6 +356,30 @@ impl Hook {
             Self::TransitOuter => "heddle_outer",
         }
     }
+}
+
+/// Opens the programs' maps, with a small flow table if one is pinned, or if the kernel refuses a
+/// full one.
+fn open_flows_object(directory: Option<&Path>) -> Result<Object, Errno> {
+    let pinned = directory.and_then(|directory| bpf::open_pinned(&directory.join(TABLE_MAP)).ok());
+    if !pinned.is_some_and(|table| is_small_table(table.as_fd())) {
+        match Object::open(FLOWS_OBJECT, directory) {
+            Err(Errno::TOOBIG) => {}
+            result => return result,
+        }
+    }
+    Object::with_maps(FLOWS_OBJECT, |name, mut shape| {
+        if name == TABLE_MAP {
+            let [_, _, value_bytes, values, _] = &mut shape;
+            *value_bytes = Table::SMALL_VALUE_BYTES.try_into().map_err(|_| Errno::OVERFLOW)?;
+            *values = Table::SMALL_VALUES.try_into().map_err(|_| Errno::OVERFLOW)?;
+        }
+        bpf::open_map(directory, name, shape)
+    })
+}
+
+fn is_small_table(map: BorrowedFd<'_>) -> bool {
+    bpf::shape_of(map).is_ok_and(|[_, _, bytes, ..]| bytes as usize == Table::SMALL_VALUE_BYTES)
 }
 
 fn map_of<'o>(object: &'o Object, name: &str) -> Result<BorrowedFd<'o>, Error> {
@@ -363,6 +403,6 @@ fn table_pin_path(pins: &Path) -> PathBuf {
 #[cfg(test)]
 ::wire::c_header! {
     "loader.h";
-    const SKB_CSUM_START, SKB_MAC_HEADER, SKB_IP_SUMMED, HAS_NAT, HAS_ACLS;
+    const SKB_CSUM_START, SKB_MAC_HEADER, SKB_IP_SUMMED, HAS_NAT, HAS_ACLS, SLOT_MASK;
     const VETH_CLASSIFIER, TUNNEL_CLASSIFIER;
 }

@@ -13,6 +13,7 @@
 //! with the first packet that finds the two equal.
 
 use std::io;
+use std::mem::offset_of;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -31,8 +32,11 @@ use crate::time::Nanos;
 use crate::wire::bit_field::BitField;
 use crate::wire::ipv6::mapped;
 
-/// The maximum number of flows.
+/// The maximum number of flows. See [`Table::capacity`].
 pub const SLOTS: usize = 1 << 16;
+/// The slots of a table on a kernel that limits the value of a BPF array to 4 MiB, as Linux 5.15
+/// does.
+const SMALL_SLOTS: usize = 1 << 13;
 const BUCKET_SLOTS: usize = 8;
 const BACKLOG_ROWS: usize = 128;
 const BACKLOG_COLUMNS: usize = 256;
@@ -91,6 +95,8 @@ const MAX_PROGRAM_TIME: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct Table {
     shared: Mapping<SharedLayout>,
+    /// The number of slots that the programs can reach: a power of two.
+    capacity: usize,
     neighbors: NeighborTable,
     /// The number of this process's workers that trace or capture packets.
     tracing_workers: AtomicUsize,
@@ -209,6 +215,14 @@ pub struct Entry<'t> {
 }
 
 impl Table {
+    /// The size of the BPF array's values for a table of [`SMALL_SLOTS`]. The programs use only the
+    /// first value.
+    pub(super) const SMALL_VALUE_BYTES: usize =
+        offset_of!(SharedLayout, slots) + SMALL_SLOTS * size_of::<Slot>();
+    /// The number of such values with which the array can be mapped like that of a full table.
+    pub(super) const SMALL_VALUES: usize =
+        size_of::<SharedLayout>().div_ceil(Self::SMALL_VALUE_BYTES);
+
     /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace
     /// side.
     ///
@@ -221,20 +235,27 @@ impl Table {
         };
         let flows = create_file(size_of::<SharedLayout>())?;
         let neighbors = create_file(NeighborTable::BYTES)?;
-        Self::mmap(flows.as_fd(), neighbors.as_fd(), seed)
+        Self::mmap(flows.as_fd(), false, neighbors.as_fd(), seed)
     }
 
     /// Maps the BPF arrays of the flows and of their neighbours. A new table is initialised with
     /// the hash seed `seed`, which must be random.
     pub(super) fn mmap(
         flows: BorrowedFd<'_>,
+        is_small: bool,
         neighbors: BorrowedFd<'_>,
         seed: u64,
     ) -> io::Result<Self> {
         let shared: Mapping<SharedLayout> = Mapping::new(flows)?;
         let _ = shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
         let neighbors = NeighborTable::mmap(neighbors, shared.seed.load(Relaxed))?;
-        Ok(Self { shared, neighbors, tracing_workers: AtomicUsize::new(0) })
+        let capacity = if is_small { SMALL_SLOTS } else { SLOTS };
+        Ok(Self { shared, capacity, neighbors, tracing_workers: AtomicUsize::new(0) })
+    }
+
+    /// The number of slots: [`SLOTS`], or fewer before Linux 6.0.
+    pub const fn capacity(&self) -> usize {
+        self.capacity
     }
 
     /// Ends all flows of the table in this BPF array.
@@ -459,7 +480,7 @@ impl Table {
             tags[*index].load(Relaxed) == TAG_FREE
                 && tags[*index].compare_exchange(TAG_FREE, TAG_CLAIMED, Acquire, Relaxed).is_ok()
         };
-        let Some(index) = bucket_slots(hash).find(try_claim) else { return false };
+        let Some(index) = self.bucket_slots(hash).find(try_claim) else { return false };
         let Slot { packets, bytes, events, notes, .. } = &slots[index];
         let words_to_reset =
             [packets, bytes, events, &notes.packets, &notes.bytes, &notes.changed_ns];
@@ -507,7 +528,7 @@ impl Table {
 
     /// All flows, retired ones included.
     pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
-        (0..SLOTS)
+        (0..self.capacity)
             .map(|index| self.entry(index))
             .filter(|entry| TAG_STATE.read(entry.tag_value) >= TAG_LIVE)
     }
@@ -533,7 +554,12 @@ impl Table {
         let matches_hash = move |entry: &Entry<'_>| {
             entry.tag_value & TAG_HASH.mask() == TAG_HASH.place(hash) && entry.is_live()
         };
-        bucket_slots(hash).map(|index| self.entry(index)).filter(matches_hash)
+        self.bucket_slots(hash).map(|index| self.entry(index)).filter(matches_hash)
+    }
+
+    fn bucket_slots(&self, hash: u64) -> std::ops::Range<usize> {
+        let first_slot = HASH_SLOT.read_usize(hash) & (self.capacity - 1) & !(BUCKET_SLOTS - 1);
+        first_slot..first_slot + BUCKET_SLOTS
     }
 
     #[inline]
@@ -659,11 +685,6 @@ impl<'t> Entry<'t> {
     pub fn free(self) {
         self.tag.store(TAG_FREE, Release);
     }
-}
-
-fn bucket_slots(hash: u64) -> std::ops::Range<usize> {
-    let first_slot = HASH_SLOT.read_usize(hash) & !(BUCKET_SLOTS - 1);
-    first_slot..first_slot + BUCKET_SLOTS
 }
 
 /// `hash_fields` in `flows.h`.

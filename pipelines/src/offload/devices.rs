@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{Decision, DeviceId, Fields, SLOTS, Segment};
+use dataplane::flows::{Decision, DeviceId, Fields, Segment, Table};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::offload::Offload;
 use dataplane::pipeline::Egress;
@@ -255,8 +255,8 @@ impl Devices {
 
     /// Whether a port may install another flow. It may use at most half as many slots as are free,
     /// so that no port can starve the others.
-    pub(super) fn has_free_slot(&self, port: PortId) -> bool {
-        let free = SLOTS.saturating_sub(self.total_slots.load(Relaxed));
+    pub(super) fn has_free_slot(&self, table: &Table, port: PortId) -> bool {
+        let free = table.capacity().saturating_sub(self.total_slots.load(Relaxed));
         self.index_by_port(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
     }
 

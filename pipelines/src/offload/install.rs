@@ -478,7 +478,7 @@ impl Installer {
     #[inline(always)]
     fn port_with_room(&self, fields: &Fields) -> Option<PortId> {
         let port = self.devices.find(fields.device)?.port;
-        self.devices.has_free_slot(port).then_some(port)
+        self.devices.has_free_slot(&self.table, port).then_some(port)
     }
 }
 

@@ -56,7 +56,7 @@ fn install_direction(context: &mut Context<'_>, fields: Fields, meter: Meter) ->
     let decision = prober.decide_flow(state, tables, devices, fields)?;
     let is_inserted = probe::saw_only_established()
         && decision.matched.has_ports()
-        && devices.has_free_slot(from)
+        && devices.has_free_slot(table, from)
         && table.find_connection(&fields).is_none()
         && table.insert(&decision, Admission::AfterBacklog, TRACKED);
     if !is_inserted {

@@ -220,7 +220,7 @@ impl ServiceFlows {
             return Some(());
         }
         let is_inserted = match verdicts {
-            _ if !devices.has_free_slot(from) => false,
+            _ if !devices.has_free_slot(table, from) => false,
             [None, None] => table.insert_service_flow(decision, kind, flags),
             _ => {
                 let acls = self.service_table.as_ref()?.acls()?;

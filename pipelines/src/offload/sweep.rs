@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::fence;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{Decision, Entry, Events, Fields, SLOTS, ServiceTable, Table};
+use dataplane::flows::{Decision, Entry, Events, Fields, ServiceTable, Table};
 use dataplane::ids::PortId;
 use dataplane::time::{Nanos, Tick};
 use dataplane::wire::ethernet::TAG_LEN;
@@ -40,9 +40,6 @@ const MAX_IDLE_EXTENSION_NS: u64 = 48 * SECOND;
 /// The idle timeout of port-wildcard flows, and of flows with learned MAC addresses, which cost an
 /// FDB lookup per sweep.
 const LONG_IDLE_NS: u64 = 60 * SECOND;
-/// The flow count above which idle flows are evicted. Below it, no port reaches its quota and only
-/// one bucket in a thousand is full.
-const EVICTION_THRESHOLD: usize = SLOTS / 4;
 /// The idle timeout of a flow after a FIN. It is also the grace period before a retired slot is
 /// reused, for tc programs that still read it.
 const LINGER_NS: u64 = SECOND / 10;
@@ -192,7 +189,7 @@ impl Sweeper {
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         let pass = self.begin_pass(tables, now, clock);
         let table = Arc::clone(&self.table);
-        if self.devices.used_slots() > EVICTION_THRESHOLD {
+        if self.devices.used_slots() > self.eviction_threshold() {
             self.evict_idle(clock);
         }
         self.has_active_flows = false;
@@ -258,11 +255,17 @@ impl Sweeper {
         SweepPass { tables, clock, tables_changed: false }
     }
 
+    /// The flow count above which idle flows are evicted. Below it, no port reaches its quota and
+    /// only one bucket in a thousand is full.
+    fn eviction_threshold(&self) -> usize {
+        self.table.capacity() / 4
+    }
+
     /// Retires the flows that have been idle longest, until the table is below the threshold or
     /// none is idle.
     fn evict_idle(&self, clock: Nanos) {
         let live_flows = || self.table.entries().filter(Entry::is_live);
-        let excess = live_flows().count().saturating_sub(EVICTION_THRESHOLD);
+        let excess = live_flows().count().saturating_sub(self.eviction_threshold());
         let with_idle_time =
             live_flows().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
         let mut idle_flows: Vec<_> =

@@ -62,6 +62,7 @@ impl View {
         let (flows, ports) = Default::default();
         let mut view = Self { flows, total: 0, capacity: flows::SLOTS, ports, unavailable };
         let Some(sweeper) = switch.plane.offloaded() else { return view };
+        view.capacity = sweeper.table().capacity();
         let devices = sweeper.devices();
         let tables = switch.plane.tables();
         let ports: HashMap<_, _> = switch.inventory.objects().ports().collect();

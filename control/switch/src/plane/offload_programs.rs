@@ -3,13 +3,12 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::hash::{BuildHasher, RandomState};
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use base::hash::fnv1a;
 use config::Offload;
-use dataplane::flows::{self, Programs};
+use dataplane::flows::Programs;
 use netdev::netlink::Netlink;
 use netdev::xdp::{MOUNT_POINT, Pins};
 
@@ -75,7 +74,7 @@ impl OffloadPrograms {
                      endpoints with an ACL reach the host, parents and peers through the workers"
                 );
             }
-            programs.map(Arc::new).map_err(describe_load_error)
+            programs.map(Arc::new).map_err(|error| error.to_string())
         };
         let warn = |error: &String| {
             tracing::warn!(error, "flow offload is unavailable, so workers forward every packet");
@@ -119,15 +118,5 @@ impl OffloadPrograms {
         }
         // The error is ignored: the directory stays if it holds other BPF pins.
         let _ = std::fs::remove_dir(pin_directory(&self.netns_name));
-    }
-}
-
-fn describe_load_error(error: flows::Error) -> String {
-    match error {
-        // The table is one value of a BPF array, which was limited to 4 MiB.
-        flows::Error::Io(error) if error.kind() == ErrorKind::ArgumentListTooLong => {
-            "the flow table is too large for a kernel before Linux 6.0".to_owned()
-        }
-        error => error.to_string(),
     }
 }

@@ -12,6 +12,7 @@ mod return_paths;
 mod scope;
 mod sequences;
 mod services;
+mod small_table;
 mod tunnels;
 
 use std::sync::atomic::Ordering::Relaxed;

@@ -137,6 +137,9 @@ fn try_open(
     local: SocketAddr,
     queues: usize,
 ) -> Result<Vec<OwnedFd>, AttachError> {
+    if !programs.supports_tunnels()? {
+        return Err("a tc program needs Linux 6.0 to check a tunnel's local address".into());
+    }
     let netns = resources.netns()?;
     let name = device_name(local.port());
     retain_vxlan_links(netns, |link| link.name == name)?;
