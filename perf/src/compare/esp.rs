@@ -12,11 +12,11 @@ use crate::lab::{Result, vxlan};
 
 const WITHOUT_POLLING: &str = "heddle, without polling";
 
-/// Each workload, with its cost and heddle's target for it when instructions are counted.
-const WORKLOADS: [(SocketWorkload, &str, Option<f64>); 3] = [
-    (ONE_STREAM, "instructions per byte", Some(8.0)),
-    (SocketWorkload::RoundTrips, "instructions per round trip", Some(94_000.0)),
-    (SocketWorkload::Connections, "instructions per connection", None),
+/// Each workload, with the name of its cost when instructions are counted.
+const WORKLOADS: [(SocketWorkload, &str); 3] = [
+    (ONE_STREAM, "instructions per byte"),
+    (SocketWorkload::RoundTrips, "instructions per round trip"),
+    (SocketWorkload::Connections, "instructions per connection"),
 ];
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<()> {
@@ -49,7 +49,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
              Instructions omit cache misses and most of a system call's cost, which favours heddle.",
         );
     }
-    table.measure_rows(WORKLOADS, |table, (workload, cost, target)| {
+    table.measure_rows(WORKLOADS, |table, (workload, cost)| {
         for index in context.run_order(systems.len()) {
             let (subject, hosts) = &systems[index];
             let mut reading = workload.run(&hosts.pair(0, 1, Family::V4), &[], context)?.remove(0);
@@ -59,9 +59,6 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 reading = Reading::new(cost, "instructions", Better::Lower, scale / reading.value);
             }
             table.add(workload.name(), subject, reading);
-        }
-        if let Some(target) = target {
-            table.set_target(workload.name(), cost, HEDDLE, target);
         }
         Ok(())
     })
