@@ -133,9 +133,10 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         if let Some((engine, _)) = is_due(KillPoint::After) {
             return kill(engine);
         }
+        // Recorded first, so that a `docker` command cannot return before its last call is listed.
         let duration = started.elapsed();
-        engine.write_all(&response)?;
         lock(state).completed_calls.push(Call { duration, method });
+        engine.write_all(&response)?;
     }
 }
 
