@@ -3,6 +3,8 @@
 //!
 //! Most runs send so few frames that they fit into every queue, so none is lost on a busy machine.
 
+use std::os::unix::process::ExitStatusExt;
+
 use perf::document::{Document, Figure};
 use tests::prelude::*;
 
@@ -183,7 +185,7 @@ fn a_login_survives_and_any_signal_leaves_the_cards_as_they_were() {
         assert_contains(&state(), "xdp");
         cables.device.assert_pings(ip("192.0.2.2"), 67);
         generator.signal(signal);
-        generator.0.0.wait().unwrap();
+        assert_eq!(generator.0.0.wait().unwrap().signal(), Some(signal.as_raw()));
         wait_for_eq("the cards are restored", &before, state);
     }
     login.stop_and_check();
