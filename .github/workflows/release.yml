@@ -40,7 +40,9 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          # The first section of the changelog.
-          awk '/^## / { sections++; next } sections == 1' CHANGELOG.md >target/notes.md
+          # The first section of the changelog, with absolute links.
+          files=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME
+          awk '/^## / { sections++; next } sections == 1' CHANGELOG.md |
+            sed -E "s|\]\(([^):]+)\)|]($files/\1)|g" >target/notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "heddle ${GITHUB_REF_NAME#v}" \
             --notes-file target/notes.md target/artifacts/*
