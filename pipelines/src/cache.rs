@@ -15,7 +15,8 @@
 //! | the length | checks the MTU for every packet |
 //! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; a source that is not learned; anything from a trunk, or on the way to the gateway or a relay | leaves such packets to the slow path |
 //!
-//! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
+//! With too many misses, as in a scan or with more flows than it holds, the cache pauses. ACLs
+//! then look up many packets' flows at once, the sender's in the fast path.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -121,13 +122,8 @@ pub(crate) fn check_egress(
     egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let check_uncached = |state: &mut WorkerState, packet: &mut Packet| {
-        egress::fit(tables.port(egress.port), egress, packet)?;
-        acl::deliver_or_reject::<Untraced>(state, tables, (policy, egress), packet)
-    };
     if !state.cache.as_mut().is_some_and(|cache| cache.should_use(packets.len())) {
-        acl::prefetch(&state.flows, egress.port, packets);
-        return Emitted::of(packets, |packet| check_uncached(state, packet));
+        return acl::deliver_batch(state, tables, policy, egress, packets);
     }
     Emitted::of(packets, |packet| {
         let cache_key = Context::new(packet.in_port, egress.segment, Some(egress.port));
@@ -140,7 +136,8 @@ pub(crate) fn check_egress(
             .is_none()
         {
             let old_headers = begin_miss(state, packet);
-            check_uncached(state, packet)?;
+            egress::fit(tables.port(egress.port), egress, packet)?;
+            acl::deliver_or_reject::<Untraced>(state, tables, (policy, egress), packet)?;
             let miss =
                 Miss { context: cache_key, old_headers, allowed_ct_misses: 0, is_hairpin: false };
             cache_decision(state, tables, &miss, packet, egress);

@@ -1,10 +1,11 @@
 //! The fast path: bridges runs of ordinary unicast IP frames, one step at a time for the whole run.
 //!
-//! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads.
-//! Each step returns how many packets, from the first on, it has accepted. No step drops, learns or
-//! answers, and only the last one changes a packet, so the first packet that is not accepted takes
-//! the [slow path](crate::walk) as if there were no fast path. A step repeats its lookups only when
-//! a frame's addresses differ from the previous one's.
+//! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads. While
+//! the flow cache is paused, it also takes those of flows that the sender's ACL has allowed. Each
+//! step returns how many packets, from the first on, it has accepted. No step drops, learns or
+//! answers, and none changes anything before all have accepted the packet, so the first packet that
+//! is not accepted takes the [slow path](crate::walk) as if there were no fast path. A step repeats
+//! its lookups only when a frame's addresses differ from the previous one's.
 
 use std::net::IpAddr;
 
@@ -17,8 +18,8 @@ use dataplane::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 use crate::bridge::Location;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::drops;
 use crate::nat::published::RELAY_MAC;
+use crate::offload::Installer;
 use crate::overlay::decap;
 use crate::packet::address::Address;
 use crate::packet::headers::split_header;
@@ -27,6 +28,7 @@ use crate::packet::parse::{MacAddresses, parse_plain_ipv4, parse_plain_ipv6};
 use crate::stateful::{self, Ports, Selection};
 use crate::tables::fdb::{Entry, Key};
 use crate::tables::{Role, Tables};
+use crate::{acl, drops};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Frame {
@@ -59,8 +61,8 @@ pub(crate) struct Progress {
 }
 
 /// Appends the fast path's verdicts for the leading packets that share the ingress context `from`.
-/// `frames` is scratch space. `confirm` is the caller's final check: it gets the unchanged packets
-/// with their verdicts, and returns how many it accepts.
+/// `frames` is scratch space. There is an `installer` if the packets have missed the kernel's flow
+/// table.
 #[inline(always)]
 pub(crate) fn decide_batch(
     state: &WorkerState,
@@ -69,7 +71,7 @@ pub(crate) fn decide_batch(
     packets: &mut [Packet],
     frames: &mut [Frame],
     verdicts: &mut Vec<Verdict>,
-    confirm: impl FnOnce(&[Packet], &[Verdict]) -> usize,
+    installer: Option<&mut Installer>,
 ) -> Progress {
     let parsed_count = parse_leading(state, tables, from, packets, frames);
     if parsed_count == 0 {
@@ -79,7 +81,16 @@ pub(crate) fn decide_batch(
     let admitted_count = admit(state, tables, from, &frames[..parsed_count]);
     let start = verdicts.len();
     let forwarded_count = push_verdicts(state, tables, from, &frames[..admitted_count], verdicts);
-    let decided_count = confirm(&packets[..forwarded_count], &verdicts[start..]);
+    let mut decided_count = installer.as_ref().map_or(forwarded_count, |installer| {
+        installer.count_without_flows(tables, from.id, &verdicts[start..])
+    });
+    if let Some(policy) = &from.port.policy {
+        decided_count =
+            acl::pass_established(state, tables, (from, policy), &packets[..decided_count]);
+    }
+    if let Some(installer) = installer {
+        installer.record_unsent_packets(tables, &packets[..decided_count]);
+    }
     verdicts.truncate(start + decided_count);
     if from.outer > 0 {
         decapsulate(from, &mut packets[..decided_count]);

@@ -4,7 +4,7 @@
 //!
 //! | shortcut | takes | asks |
 //! |---|---|---|
-//! | fast path | a bridged packet that no stage reads | [`prefilter`] for a run, then [`inspects_packet`] |
+//! | fast path | a bridged packet that no stage reads, except those that it repeats | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`], [`required_ephemeral_port`] |
 //! | service flow | two addresses whose packets only NAT and ACLs read | [`only_acls_inspect`], or else [`prevents_service_flows`] |
@@ -19,6 +19,7 @@ use dataplane::wire::{ipv4, protocol};
 use zerocopy::network_endian::U16;
 
 use crate::bridge::guest;
+use crate::context::flow_cache::FlowCache;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::address::Address;
@@ -46,6 +47,8 @@ struct Stage {
     /// Whether the flow cache may skip the stage, because a
     /// [`Witness`](crate::tables::conntrack::Witness) can revalidate its lookups.
     is_cacheable: bool,
+    /// Whether the fast path repeats the stage for the packets from this port.
+    is_in_fast_path: fn(&WorkerState, &Origin<'_>) -> bool,
 }
 
 const STAGES: [Stage; 5] = [INTERCEPT_STAGE, HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH_STAGE];
@@ -75,6 +78,7 @@ const INTERCEPT_STAGE: Stage = Stage {
     // The programs of guests' TAPs have no service flows.
     prevents_service_flows: |_, tables, pair| pair.has_guest(tables),
     is_cacheable: false,
+    is_in_fast_path: |_, _| false,
 };
 
 /// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel,
@@ -100,6 +104,7 @@ const HOST_STAGE: Stage = Stage {
             .any(|port| tables.port(port).bars.is_host_port() || is_kernel_link(port))
     },
     is_cacheable: false,
+    is_in_fast_path: |_, _| false,
 };
 
 /// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
@@ -116,6 +121,12 @@ const ACL_STAGE: Stage = Stage {
         policies.any(|policy| policy.marking.is_some() || has_parent)
     },
     is_cacheable: true,
+    // For the flows that it holds, the flow cache is twice as fast.
+    is_in_fast_path: |state, from| {
+        from.port.policy.as_ref().is_some_and(|policy| policy.marking.is_none())
+            && from.outer == 0
+            && state.cache.as_deref().is_none_or(FlowCache::is_paused)
+    },
 };
 
 /// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments.
@@ -154,6 +165,7 @@ const NAT_STAGE: Stage = Stage {
     },
     prevents_service_flows: |_, _, _| false,
     is_cacheable: true,
+    is_in_fast_path: |_, _| false,
 };
 
 /// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in
@@ -185,6 +197,7 @@ const RETURN_PATH_STAGE: Stage = Stage {
             .any(|address| state.connections.has_ephemeral_return_path(*address, state.tick))
     },
     is_cacheable: false,
+    is_in_fast_path: |_, _| false,
 };
 
 /// Which bridged packets from one ingress port and segment a stateful stage may read.
@@ -231,9 +244,8 @@ struct Flow {
 
 #[inline(always)]
 pub(crate) fn prefilter<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Selection<'a> {
-    STAGES
-        .iter()
-        .fold(Selection::None, |combined, stage| combined.union((stage.prefilter)(state, from)))
+    let stages = STAGES.iter().filter(|stage| !(stage.is_in_fast_path)(state, from));
+    stages.fold(Selection::None, |combined, stage| combined.union((stage.prefilter)(state, from)))
 }
 
 #[cold]
@@ -247,6 +259,7 @@ pub(crate) fn inspects_packet(
     let flow = Flow::of(frame, layers);
     STAGES.iter().any(|stage| {
         stage.applies_to(state, from)
+            && !(stage.is_in_fast_path)(state, from)
             && flow.as_ref().is_none_or(|flow| (stage.inspects_packet)(state, from, flow))
     })
 }

@@ -208,13 +208,7 @@ impl Switch {
                 return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
             let length = batch.len();
-            let miss_installer = installer.as_deref_mut();
             let fast_path_run = &mut batch[..max_run_len.min(length)];
-            let count_accepted = |packets: &[Packet], verdicts: &[Verdict]| {
-                miss_installer.map_or(packets.len(), |installer| {
-                    installer.accept_fast_path(tables, origin.id, packets, verdicts)
-                })
-            };
             let fast_path::Progress { parsed_count, decided_count } = fast_path::decide_batch(
                 state,
                 tables,
@@ -222,7 +216,7 @@ impl Switch {
                 fast_path_run,
                 &mut self.scratch,
                 verdicts,
-                count_accepted,
+                installer.as_deref_mut(),
             );
             max_run_len = if parsed_count > decided_count {
                 2 * decided_count + 1
@@ -230,6 +224,9 @@ impl Switch {
                 BATCH.min(max_run_len + decided_count)
             };
             if decided_count > 0 {
+                if let Some(cache) = state.cache.as_mut().filter(|_| origin.has_policy()) {
+                    cache.count_bypassed(decided_count);
+                }
                 self.fast_path_packets += decided_count as u64;
                 batch = &mut batch[decided_count..];
                 self.slow_path_run_len = 1;

@@ -37,6 +37,31 @@ pub(super) struct Tuple {
     pub(super) client: Option<Socket>,
 }
 
+/// Identifies the contents of an endpoint's ACLs.
+#[derive(Clone, Copy)]
+pub(super) struct Version {
+    hash: u64,
+    /// The bits of a stamp that do not hold a domain.
+    mask: u64,
+}
+
+impl Version {
+    /// What a tracked flow has in the MAC address field of its conntrack entry: a hash of both
+    /// ACLs; its initial direction, which cannot be inferred from addresses since those can be
+    /// forged; and the domain that has allowed it.
+    #[inline(always)]
+    pub(super) fn stamp(self, initial_direction: Direction, domain: DomainTag) -> MacAddr {
+        let word = self.hash << 1 | u64::from(initial_direction == Direction::Sent);
+        MacAddr::from_u64(word & self.mask | u64::from(domain) << 32)
+    }
+
+    /// Whether a flow got its [stamp](Self::stamp) from these rules.
+    #[inline(always)]
+    pub(super) fn is_current(self, stamp: MacAddr, initial_direction: Direction) -> bool {
+        stamp.to_u64() & self.mask == self.stamp(initial_direction, 0).to_u64()
+    }
+}
+
 impl Tuple {
     /// The tuple of the first packet of its flow.
     pub(super) fn first_of_flow(self, is_original: bool) -> Self {
@@ -75,21 +100,12 @@ impl<'t> Acls<'t> {
             .is_some_and(|binding| binding.mode == Mode::Enforce && binding.owner.is_some())
     }
 
-    /// What a tracked flow has in the MAC address field of its conntrack entry: a hash of both
-    /// ACLs; its initial direction, which cannot be inferred from addresses since those can be
-    /// forged; and the domain that has allowed it.
+    /// The version of both ACLs, as conntrack entries record it.
     #[inline(always)]
-    pub(super) fn stamp(self, initial_direction: Direction, domain: DomainTag) -> MacAddr {
+    pub(super) fn version(self) -> Version {
         let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::content_hash);
         let hash = hash_of(self.endpoint_acl) ^ hash_of(self.network_acl).rotate_left(24);
-        let word = hash << 1 | u64::from(initial_direction == Direction::Sent);
-        MacAddr::from_u64(word & self.edition_mask() | u64::from(domain) << 32)
-    }
-
-    /// Whether a flow got its [stamp](Self::stamp) from the current rules.
-    #[inline(always)]
-    pub(super) fn is_current(self, stamp: MacAddr, initial_direction: Direction) -> bool {
-        stamp.to_u64() & self.edition_mask() == self.stamp(initial_direction, 0).to_u64()
+        Version { hash, mask: self.endpoint_acl.map_or(u64::MAX >> 16, Rules::edition_mask) }
     }
 
     /// Evaluates a flow. A tracked one has an `earlier_stamp`.
@@ -226,11 +242,6 @@ impl<'t> Acls<'t> {
             source: client.filter(|client| !is_alias(client.address)).unwrap_or(ends.source),
             ..ends
         }
-    }
-
-    #[inline(always)]
-    fn edition_mask(self) -> u64 {
-        self.endpoint_acl.map_or(u64::MAX >> 16, Rules::edition_mask)
     }
 
     /// The endpoint's ACL, and the network's with the endpoint's conditions.

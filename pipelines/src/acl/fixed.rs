@@ -10,7 +10,7 @@ use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 
 use super::evaluate::Acls;
-use super::flow_entry;
+use super::tracking::flow_entry;
 use crate::context::state::WorkerState;
 use crate::packet::address::Socket;
 use crate::packet::rewrite::Ends;
@@ -49,7 +49,7 @@ impl FixedVerdict {
         let resolved = acls.resolved().filter(|_| direction == Direction::Sent);
         let dependency = resolved.map(|resolved| resolved.dependency(ends.destination.address));
         let judgement = acls.find_rule(&flow, 0);
-        let stamp = acls.stamp(direction, judgement.domain);
+        let stamp = acls.version().stamp(direction, judgement.domain);
         let sample = flow_entry(port, TCP, &ends, stamp);
         // Each port of this address stands for another client of a published port.
         let shared_address = tables.client_snat_address(segment, ends.destination.address);

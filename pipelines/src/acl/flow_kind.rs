@@ -64,8 +64,7 @@ impl FlowKind {
         match is_icmp.then(echo_tuple).flatten().or_else(port_tuple) {
             Some(ends) => {
                 let protocol = headers.protocol;
-                let flags =
-                    if protocol == protocol::TCP { tcp_flags(packet, &headers) } else { Some(0) };
+                let flags = tcp_flags(packet, &headers);
                 flags.map_or(Self::HiddenPorts, |flags| Self::Flow { protocol, ends, flags })
             }
             // The packet is too short to hold its ports.
@@ -114,8 +113,13 @@ fn is_link_control(packet: &Packet) -> bool {
     }
 }
 
-/// The flags of a TCP header that lies wholly within this packet or fragment.
-fn tcp_flags(packet: &Packet, headers: &Headers) -> Option<u8> {
+/// The flags of a TCP header that lies wholly within this packet or fragment; zero if the packet is
+/// not TCP.
+#[inline(always)]
+pub(super) fn tcp_flags(packet: &Packet, headers: &Headers) -> Option<u8> {
+    if headers.protocol != protocol::TCP {
+        return Some(0);
+    }
     let segment = transport_bytes(packet, headers)?;
     tcp::Header::ref_from_prefix(segment).ok().map(|(header, _)| header.flags)
 }

@@ -23,8 +23,14 @@ pub(super) fn is_pending(
     ends: &Ends,
     packet: &Packet,
 ) -> bool {
+    may_be_pending(direction, ends) && find(state, acls, direction, ends, packet).is_some()
+}
+
+/// Whether the other end of the endpoint's packet is a DNS server.
+#[inline(always)]
+pub(super) fn may_be_pending(direction: Direction, ends: &Ends) -> bool {
     let server = if direction == Direction::Sent { ends.destination } else { ends.source };
-    server.port == DNS_PORT && find(state, acls, direction, ends, packet).is_some()
+    server.port == DNS_PORT
 }
 
 #[cold]

@@ -11,7 +11,7 @@ use dataplane::memory::Packet;
 use dataplane::wire::ipv6;
 
 use super::evaluate::Tuple;
-use super::find_flow;
+use super::tracking::find_flow;
 use crate::context::state::WorkerState;
 use crate::packet::address::{Address, Socket};
 use crate::packet::proxy_option::{ClientNetwork, ProxyOption, UNVERIFIED_LINK_LOCAL};

@@ -9,8 +9,9 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Trace, Verdict};
 use dataplane::wire::{protocol, tcp};
 
+use super::Outcome;
 use super::flow_kind::{self, FlowKind};
-use super::{Outcome, find_flow, flow_entry};
+use super::tracking::{find_flow, flow_entry};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;

@@ -14,7 +14,7 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
-use super::devices::Devices;
+use super::devices::{Devices, Obstacle};
 use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS, TRACKED};
 use super::neighbors;
 use super::observed::is_selected;
@@ -81,30 +81,37 @@ impl Installer {
         self.devices.of(port).is_some()
     }
 
-    /// Accepts the fast path's verdicts for the leading packets that cannot be offloaded, and
-    /// returns their count. The other packets need the slow path, which installs their flows. The
-    /// accepted packets' replies are not offloaded either, so conntrack needs no sync.
+    /// Counts the leading verdicts of the fast path for packets that cannot be offloaded. The other
+    /// packets need the slow path, which installs their flows. The counted packets' replies are not
+    /// offloaded either, so conntrack needs no sync.
     #[inline(never)]
-    pub(crate) fn accept_fast_path(
-        &mut self,
+    pub(crate) fn count_without_flows(
+        &self,
         tables: &Tables,
         from: PortId,
-        packets: &[Packet],
         verdicts: &[Verdict],
     ) -> usize {
         let mut last_egress = None;
-        let kept_count = verdicts.iter().take_while(|verdict| {
+        let without_flows = verdicts.iter().take_while(|verdict| {
             let Verdict::Forward(egress) = **verdict else { return false };
+            // `PolicyToOutside` is the only obstacle that leaves the replies offloaded.
             last_egress.replace(egress) == Some(egress)
-                || self.devices.check_path(tables, from, egress).is_err()
+                || self
+                    .devices
+                    .check_path(tables, from, egress)
+                    .is_err_and(|obstacle| obstacle != Obstacle::PolicyToOutside)
         });
-        let kept_count = kept_count.count();
-        for packet in &packets[..kept_count] {
+        without_flows.count()
+    }
+
+    /// Like [`Self::record_unsent_packet`], for the packets that the fast path has decided.
+    #[inline(never)]
+    pub(crate) fn record_unsent_packets(&mut self, tables: &Tables, packets: &[Packet]) {
+        for packet in packets {
             if let Some(missed) = self.devices.arriving(tables, packet.in_port, packet.data()) {
                 self.record_unsent_packet(&missed.fields);
             }
         }
-        kept_count
     }
 
     /// Computes verdicts for cleartext packets from a port with offload. Packets are processed one

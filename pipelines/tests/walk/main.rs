@@ -20,6 +20,7 @@ mod offload;
 mod overlay;
 mod policy;
 mod policy_answers;
+mod policy_batches;
 mod policy_lookups;
 mod prelude;
 mod published;

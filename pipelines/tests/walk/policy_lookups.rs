@@ -13,19 +13,31 @@ fn datagram(from: u8, to: u8, payload: &[u8]) -> Vec<u8> {
     packet([mac(from), mac(to)], [socket(from), socket(to)], UDP, payload)
 }
 
-fn bench_without_rules(lookups: &Arc<PendingLookups>) -> Bench {
+fn bench_with_rules(rules: Vec<Rule>, lookups: &Arc<PendingLookups>) -> Bench {
     let mut binding = Binding::default();
     binding.lookups = Some(Arc::clone(lookups));
-    let rules = Some(Arc::new(Rules::new(Vec::new()).bind(Vec::new(), binding)));
+    let rules = Some(Arc::new(Rules::new(rules).bind(Vec::new(), binding)));
     Bench::with(|tables| {
         tables.port_mut(0).policy = Some(Arc::new(Policy { rules, marking: None }))
     })
 }
 
 #[test]
+fn a_pending_query_gets_its_response_in_an_allowed_flow_without_the_flow_cache() {
+    let lookups = Arc::<PendingLookups>::default();
+    let mut bench = bench_with_rules(vec![ANY], &lookups);
+    bench.switch().disable_cache();
+    bench.send(0, &datagram(0, 1, b"ID earlier.example")).only(1);
+    let lookup = lookups.begin(ip_of(1, false), QUERY).unwrap();
+    bench.send(0, &datagram(0, 1, QUERY)).only(1);
+    bench.send(1, &datagram(1, 0, RESPONSE)).only(0);
+    assert!(lookup.has_received(RESPONSE));
+}
+
+#[test]
 fn only_a_pending_query_and_its_response_pass() {
     let lookups = Arc::default();
-    let mut bench = bench_without_rules(&lookups);
+    let mut bench = bench_with_rules(Vec::new(), &lookups);
     let lookup = lookups.begin(ip_of(1, false), QUERY).unwrap();
     // The repeats would fill the flow cache.
     for _ in 0..3 {
@@ -66,7 +78,7 @@ fn framed(message: &[u8]) -> Vec<u8> {
 #[test]
 fn a_connection_carries_only_its_query_and_the_servers_data_in_order() {
     let lookups = Arc::default();
-    let mut bench = bench_without_rules(&lookups);
+    let mut bench = bench_with_rules(Vec::new(), &lookups);
     let lookup = lookups.begin_stream(ip_of(1, false), 6700, QUERY).unwrap();
     let [query, other, response] = [QUERY, b"ID secret.example", RESPONSE].map(framed);
     let mut passes = |from: u8, is_syn, numbers, payload: &[u8]| {

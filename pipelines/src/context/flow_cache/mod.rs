@@ -76,16 +76,26 @@ impl FlowCache {
     /// Whether to use the cache for the next packets: not while it is paused.
     #[inline(always)]
     pub(crate) fn should_use(&mut self, packets: usize) -> bool {
-        let packets = u32::try_from(packets).unwrap_or(WINDOW_LOOKUPS);
         if self.lookups >= WINDOW_LOOKUPS || self.misses > WINDOW_LOOKUPS / 3 {
             self.end_window();
         }
-        if self.bypass_remaining > 0 {
-            self.bypass_remaining = self.bypass_remaining.saturating_sub(packets);
+        if self.is_paused() {
+            self.count_bypassed(packets);
             return false;
         }
-        self.lookups += packets;
+        self.lookups += packet_count(packets);
         true
+    }
+
+    #[inline(always)]
+    pub(crate) const fn is_paused(&self) -> bool {
+        self.bypass_remaining > 0
+    }
+
+    /// Shortens the pause by packets that would have used the cache.
+    #[inline(always)]
+    pub(crate) fn count_bypassed(&mut self, packets: usize) {
+        self.bypass_remaining = self.bypass_remaining.saturating_sub(packet_count(packets));
     }
 
     #[cold]
@@ -118,4 +128,9 @@ impl FlowCache {
             self.v6.insert(context, decision, outcome);
         }
     }
+}
+
+#[inline(always)]
+fn packet_count(packets: usize) -> u32 {
+    u32::try_from(packets).unwrap_or(WINDOW_LOOKUPS)
 }

@@ -42,8 +42,9 @@ impl Table {
         if entry.is_some() { entry } else { self.find_at(self.locate(lookup, now)?, lookup, now) }
     }
 
+    /// As [`Table::find`], but reads only the hinted slot.
     #[inline(always)]
-    fn find_at(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
+    pub(crate) fn find_at(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let slot @ (bucket, way) = hint.slot();
         let state = State(self.lines.get(bucket * BUCKET_LINES)?.0[way].load(Ordering::Acquire));
         self.live_entry(slot, state, now, |connection| lookup.matches(connection))
@@ -83,17 +84,17 @@ impl Table {
         self.lines.get(bucket * BUCKET_LINES).inspect(|line| prefetch(*line));
     }
 
-    /// Prefetches a connection's entry and meter. Returns false if the bucket lacks its hash tag.
+    /// Prefetches a connection's entry and meter, and returns its likely slot; `None` if the bucket
+    /// lacks its hash tag.
     #[inline(always)]
-    pub(crate) fn prefetch_entry(&self, Candidate { bucket, tag }: Candidate) -> bool {
-        let ways = self.match_mask(bucket, |state| state.tag() == tag);
-        if ways == 0 {
-            return false;
-        }
-        let slot = (bucket, ways.trailing_zeros() as usize);
+    pub(crate) fn prefetch_entry(&self, Candidate { bucket, tag }: Candidate) -> Option<Hint> {
+        let states = &self.lines.get(bucket * BUCKET_LINES)?.0[..WAYS];
+        let way =
+            states.iter().position(|word| State(word.load(Ordering::Relaxed)).tag() == tag)?;
+        let slot = (bucket, way);
         prefetch(self.entry_line(slot));
         self.prefetch_meter(Hint::of(slot).into());
-        true
+        Some(Hint::of(slot))
     }
 
     /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the

@@ -131,8 +131,9 @@ impl Found<'_> {
         }
     }
 
+    /// Takes a copy, so that the callers' entry can stay in registers.
     #[inline(never)]
-    fn update_state(&self, event: Event, now: Tick) {
+    fn update_state(self, event: Event, now: Tick) {
         let mut state = self.state;
         loop {
             let new_state = state.after_event(event, &self.connection, now);

@@ -11,7 +11,7 @@ use super::sequences::reply;
 use crate::cache::conntrack_state;
 use crate::prelude::*;
 
-pub(super) const DENY: Rule = Rule { allows: false, ..ANY };
+pub(crate) const DENY: Rule = Rule { allows: false, ..ANY };
 const SERVER_PORT: u16 = 9000;
 
 /// What a user can see of a switch's ACLs.
@@ -261,7 +261,7 @@ pub(super) fn report(bench: &mut Bench, queue: &EventQueue) -> Report {
     Report { entries: conntrack_state(bench).0.concat(), hits: hits(bench), events }
 }
 
-pub(super) fn hits(bench: &Bench) -> Vec<u64> {
+pub(crate) fn hits(bench: &Bench) -> Vec<u64> {
     let tables = bench.tables();
     let acls = (0..2).filter_map(|port| tables.port(PortId(port)).policy.as_ref()?.rules.as_ref());
     acls.flat_map(|rules| rules.iter().map(|(_, hits)| hits)).collect()
@@ -276,7 +276,7 @@ pub(super) fn retire_own_flows(offloaded: &Offloaded, port: u16, frame: &[u8]) {
     }
 }
 
-pub(super) fn set_logged_acl(
+pub(crate) fn set_logged_acl(
     tables: &mut Tables,
     port: u16,
     mode: Mode,

@@ -1,6 +1,6 @@
 //! Flow offload, with the real tc programs. These tests need root.
 
-mod acls;
+pub(crate) mod acls;
 pub(crate) mod differential;
 mod domains;
 mod harness;

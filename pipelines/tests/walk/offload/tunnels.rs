@@ -60,6 +60,10 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     offloaded.bench.receive_from_peer(&frame([70, 0], 0));
     let [flow] = offloaded.live_flows()[..] else { panic!("{:?}", offloaded.live_flows()) };
     assert!(flow.matched.tunnel().is_some(), "only the flow from the peer remains");
+    // The fast path would not tell conntrack what that flow has forwarded.
+    offloaded.bench.switch().disable_cache();
+    assert!(!offloaded.send(0, &frame([0, 70], 0)));
+    assert_eq!(offloaded.bench.switch().fast_path_packets(), 0);
 }
 
 /// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and
