@@ -16,7 +16,8 @@ pub fn remedy(reason: Reason) -> &'static str {
         }
         PORT_FAILED => "Bring the egress device up, with an MTU that fits the packet.",
         BAD_OFFLOAD => {
-            "The sender's driver must set valid offload metadata; `ethtool -K` turns its offloads off."
+            "The sender's driver must set valid offload metadata; `ethtool -K` turns its offloads off. \
+             A guest before Linux 4.14 needs QEMU's `host_ufo=off`."
         }
         HANDOFF_FULL => "Give the other worker more CPU time: see `heddle show workers`.",
         NO_HOST_STACK => "Reduce the traffic addressed to heddle itself.",

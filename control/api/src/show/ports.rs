@@ -202,8 +202,13 @@ fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
     let Some(guest) = switch.inventory.objects().guest(port.name()) else {
         return port.narrow.as_ref().map(ToString::to_string);
     };
-    if let Some(problem) = port.vhost_user_status().and_then(|status| status.problem) {
-        return Some(format!("stopped: {problem}"));
+    if let Some(status) = port.vhost_user_status() {
+        if let Some(problem) = status.problem {
+            return Some(format!("stopped: {problem}"));
+        }
+        if status.lacks_memory {
+            return Some("no guest attached: its memory is not shared".to_owned());
+        }
     }
     let problem = match (guest.is_standby, port.has_carrier()) {
         (false, true) => return None,

@@ -112,6 +112,13 @@ impl Session {
         self.rings.as_ref()
     }
 
+    /// Whether the front-end has begun to start the device, but has shared no memory. QEMU stops
+    /// there if the guest's memory is private.
+    pub fn lacks_memory(&self) -> bool {
+        let state = &self.decoder.backend().state;
+        state.features != 0 && state.regions.is_empty()
+    }
+
     /// Handles requests that have arrived. If one changes the rings, `attach` is called before the
     /// reply, and must replace the workers' queues. After an error, the caller removes the queues
     /// and drops the session.

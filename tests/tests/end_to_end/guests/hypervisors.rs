@@ -99,6 +99,20 @@ fn vhost_user_guest_of_the_manual_gets_its_address_and_egress_and_does_not_migra
 
 #[test]
 #[ignore = "slow; run by `tests/run guests`"]
+fn the_port_of_a_vhost_user_guest_names_memory_that_is_not_shared() {
+    let testbed = start::<1>();
+    let host = &testbed.hosts[0];
+    host.run("heddle setup && heddle network create vms --subnet 10.0.9.0/24");
+    host.run("heddle guest create vm1 --network vms --vhost-user");
+    host.run(&format!(
+        "qemu-system-x86_64 -m 512 -display none -daemonize -kernel /tmp/vmlinuz \
+         -initrd /tmp/initrd -append '{KERNEL_ARGUMENTS}' $(heddle guest show vm1 --format qemu)"
+    ));
+    host.retry("heddle show ports | grep 'no guest attached: its memory is not shared'");
+}
+
+#[test]
+#[ignore = "slow; run by `tests/run guests`"]
 fn libvirt_guest_uses_several_queues_with_heddle_as_the_vhost_user_client() {
     let testbed = start::<1>();
     let host = &testbed.hosts[0];

@@ -68,6 +68,8 @@ pub struct VhostUserStatus {
     pub queues: usize,
     /// What has stopped the port, or has ended its last connection.
     pub problem: Option<String>,
+    /// See [`Session::lacks_memory`].
+    pub lacks_memory: bool,
 }
 
 /// An epoll instance for the sockets of all vhost-user ports.
@@ -249,7 +251,9 @@ impl VhostUserPort {
             Some(rings) => rings.device.fault().map(|fault| fault.to_string()),
             None => self.failure.clone(),
         };
-        VhostUserStatus { queues: rings.map_or(0, |rings| rings.pairs.len()), problem }
+        let queues = rings.map_or(0, |rings| rings.pairs.len());
+        let lacks_memory = self.session.as_ref().is_some_and(Session::lacks_memory);
+        VhostUserStatus { queues, problem, lacks_memory }
     }
 
     pub(super) fn handoff(&self) -> VhostUserHandoff<Arc<OwnedFd>> {
