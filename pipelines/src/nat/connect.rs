@@ -12,10 +12,10 @@ use dataplane::wire::protocol;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::Socket;
-use crate::tables::Tables;
-use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Table, Target, probe};
+use crate::tables::conntrack::{Connection, Event, Found, Inserted, Lookup, Table, Target, probe};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Listener, Service, Services};
+use crate::tables::{Identity, Tables};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'q> {
@@ -27,6 +27,8 @@ pub(crate) struct Request<'q> {
     /// The next hop towards an external client. It is stored in the conntrack entry, for the
     /// replies.
     pub(crate) next_hop: Option<MacAddr>,
+    /// The addresses that anti-spoofing allows the sender, if it is a local endpoint.
+    pub(crate) sender: Option<&'q Identity>,
 }
 
 /// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store
@@ -39,7 +41,7 @@ pub(crate) fn find_or_create<'s>(
     request: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
-    let Request { lookup, event, .. } = request;
+    let Request { lookup, event, sender, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
         // A SYN on an existing tuple keeps its backend only if that still accepts new connections.
         // Otherwise retransmitted SYNs would keep a half-open connection on a dead backend forever.
@@ -47,6 +49,7 @@ pub(crate) fn find_or_create<'s>(
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         reuses_entry || !entry.end()
     });
+    let entry = entry.filter(|entry| !end_if_needlessly_remapped(state, *entry, event, sender));
     if let Some(entry) = entry {
         entry.update(event, state.tick);
         if let Some(next_hop) = request.next_hop {
@@ -67,6 +70,40 @@ pub(crate) fn find_or_create<'s>(
         Some(service) => create_connection(state, service, request, mac_of),
         None => Continue(None),
     }
+}
+
+/// Ends the closed entry that a SYN would reopen, if its source port was remapped for a clash that
+/// is over. The kernel opens no remapped connection, so a client that reuses its ports within the
+/// entries' timeout would otherwise need a worker for every SYN.
+///
+/// The SYN must have passed anti-spoofing, because a forged RST and SYN must not end a connection.
+#[inline(always)]
+pub(super) fn end_if_needlessly_remapped(
+    state: &WorkerState,
+    entry: Found<'_>,
+    event: Event,
+    sender: Option<&Identity>,
+) -> bool {
+    let connection = entry.connection;
+    event == Event::Asked
+        && connection.source != connection.client.port
+        && entry.phase().is_closed()
+        && is_own_port_free(state, connection, sender)
+        && entry.end()
+}
+
+/// Whether `sender` is the client of a connection, and could open it with its own source port.
+#[cold]
+#[inline(never)]
+fn is_own_port_free(
+    state: &WorkerState,
+    connection: Connection,
+    sender: Option<&Identity>,
+) -> bool {
+    let Connection { segment, protocol, client, backend, .. } = connection;
+    let reply = Lookup { segment, protocol, client, way: Target::FromBackend(backend) };
+    sender.is_some_and(|sender| sender.owns(client.address.into()))
+        && state.connections.find(&reply, state.tick).is_none()
 }
 
 /// Creates the entry of an established TCP connection, with the backend that the client's next
@@ -104,7 +141,7 @@ pub fn track_open_connection(
 fn create_connection(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, event, backend_mac, next_hop }: Request<'_>,
+    Request { tables, lookup, event, backend_mac, next_hop, .. }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {

@@ -228,6 +228,39 @@ fn clashing_connections_to_one_backend_get_distinct_source_ports() {
     }
 }
 
+#[test]
+fn a_new_connection_gets_its_own_source_port_back_after_a_clash() {
+    let (client, backend) = (v4_sock(0, 40_000), v4_sock(1, 8080));
+    let [balanced, direct] = [(GATEWAY, VIP), (mac(1), backend)];
+    // Opens a connection and sends `last_flags`. Returns the source port that the backend sees.
+    let connect = |bench: &mut Bench, (dst_mac, server), last_flags| {
+        let request = |flags| segment([mac(0), dst_mac], [client, server], Some(flags), 0);
+        let port = source_port(&bench.send(0, &request(SYN)).only(1));
+        let reply = segment([mac(1), mac(0)], [backend, (client.0, port)], Some(SYN | ACK), 0);
+        let expected = segment([dst_mac, mac(0)], [server, client], Some(SYN | ACK), 0);
+        assert_eq!(bench.send(1, &reply).only(0), expected);
+        for flags in [ACK, last_flags] {
+            assert_eq!(source_port(&bench.send(0, &request(flags)).only(1)), port);
+        }
+        port
+    };
+    // The last two cases could be a forged SYN, and a forged RST and SYN.
+    for (last_flags, has_anti_spoofing, is_restored) in
+        [(RST, true, true), (ACK, true, false), (RST, false, false)]
+    {
+        for [first, second] in [[balanced, direct], [direct, balanced]] {
+            let mut bench = with_backends(&[(1, 1)]);
+            bench.change(|tables| _ = tables.port_mut(0).identity.take_if(|_| !has_anti_spoofing));
+            connect(&mut bench, first, RST);
+            let has_own_port = [0, 40, 40].map(|seconds| {
+                bench.advance_clock(Duration::from_secs(seconds));
+                connect(&mut bench, second, last_flags) == client.1
+            });
+            assert_eq!(has_own_port, [false, false, is_restored], "{second:?}, {last_flags:#x}");
+        }
+    }
+}
+
 /// SCTP's checksum covers its ports, but no addresses.
 #[test]
 fn sctp_ports_are_not_translated() {
