@@ -173,7 +173,9 @@ impl Offloaded {
 
     /// Simulates a kernel whose tc programs cannot validate partial checksums.
     pub(super) fn disable_checksum_validation(&mut self) {
-        self.sweeper.set_devices(Arc::new(Devices::new(self.sweeper.devices().rows().to_vec())));
+        let devices = Arc::new(Devices::new(self.sweeper.devices().rows().to_vec()));
+        self.bench.switch().installer().as_mut().unwrap().set_devices(Arc::clone(&devices));
+        self.sweeper.set_devices(devices);
         self.revalidate();
     }
 

@@ -63,7 +63,7 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     // The fast path would not tell conntrack what that flow has forwarded.
     offloaded.bench.switch().disable_cache();
     assert!(!offloaded.send(0, &frame([0, 70], 0)));
-    assert_eq!(offloaded.bench.switch().fast_path_packets(), 0);
+    assert_eq!((offloaded.bench.switch().fast_path_packets(), offloaded.flows()), (0, 1));
 }
 
 /// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and
