@@ -9,10 +9,11 @@ use dataplane::pipeline::{Step, Verdict};
 use dataplane::time::Tick;
 use dataplane::wire::protocol;
 
+use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::Socket;
-use crate::tables::conntrack::{Connection, Event, Found, Inserted, Lookup, Table, Target, probe};
+use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Table, Target, probe};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Listener, Service, Services};
 use crate::tables::{Identity, Tables};
@@ -27,8 +28,6 @@ pub(crate) struct Request<'q> {
     /// The next hop towards an external client. It is stored in the conntrack entry, for the
     /// replies.
     pub(crate) next_hop: Option<MacAddr>,
-    /// The addresses that anti-spoofing allows the sender, if it is a local endpoint.
-    pub(crate) sender: Option<&'q Identity>,
 }
 
 /// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store
@@ -41,7 +40,7 @@ pub(crate) fn find_or_create<'s>(
     request: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
-    let Request { lookup, event, sender, .. } = request;
+    let Request { lookup, event, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
         // A SYN on an existing tuple keeps its backend only if that still accepts new connections.
         // Otherwise retransmitted SYNs would keep a half-open connection on a dead backend forever.
@@ -49,7 +48,6 @@ pub(crate) fn find_or_create<'s>(
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         reuses_entry || !entry.end()
     });
-    let entry = entry.filter(|entry| !end_if_needlessly_remapped(state, *entry, event, sender));
     if let Some(entry) = entry {
         entry.update(event, state.tick);
         if let Some(next_hop) = request.next_hop {
@@ -78,32 +76,33 @@ pub(crate) fn find_or_create<'s>(
 ///
 /// The SYN must have passed anti-spoofing, because a forged RST and SYN must not end a connection.
 #[inline(always)]
-pub(super) fn end_if_needlessly_remapped(
+pub(super) fn end_needless_remapping(
     state: &WorkerState,
-    entry: Found<'_>,
+    from: &Origin<'_>,
+    lookup: &Lookup,
     event: Event,
-    sender: Option<&Identity>,
-) -> bool {
-    let connection = entry.connection;
-    event == Event::Asked
-        && connection.source != connection.client.port
-        && entry.phase().is_closed()
-        && is_own_port_free(state, connection, sender)
-        && entry.end()
+) {
+    if event == Event::Asked
+        && let Some(sender) = &from.port.identity
+    {
+        end_if_own_port_is_free(state, sender, *lookup);
+    }
 }
 
-/// Whether `sender` is the client of a connection, and could open it with its own source port.
 #[cold]
 #[inline(never)]
-fn is_own_port_free(
-    state: &WorkerState,
-    connection: Connection,
-    sender: Option<&Identity>,
-) -> bool {
-    let Connection { segment, protocol, client, backend, .. } = connection;
-    let reply = Lookup { segment, protocol, client, way: Target::FromBackend(backend) };
-    sender.is_some_and(|sender| sender.owns(client.address.into()))
-        && state.connections.find(&reply, state.tick).is_none()
+fn end_if_own_port_is_free(state: &WorkerState, sender: &Identity, lookup: Lookup) {
+    let connections = &state.connections;
+    let Some(entry) = connections.find_near(state.hint, &lookup, state.tick) else { return };
+    let Connection { client, source, backend, .. } = entry.connection;
+    let own_reply = Lookup { way: Target::FromBackend(backend), ..lookup };
+    if source != client.port
+        && entry.phase().is_closed()
+        && sender.owns(client.address.into())
+        && connections.find(&own_reply, state.tick).is_none()
+    {
+        entry.end();
+    }
 }
 
 /// Creates the entry of an established TCP connection, with the backend that the client's next
@@ -141,7 +140,7 @@ pub fn track_open_connection(
 fn create_connection(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, event, backend_mac, next_hop, .. }: Request<'_>,
+    Request { tables, lookup, event, backend_mac, next_hop }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {

@@ -108,8 +108,7 @@ pub(crate) fn load_balance<T: Trace>(
     // Replies go to the next hop that the request came from.
     let next_hop = header_mut::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let event = Event::of(flow.tcp_flags, true);
-    let request =
-        Request { tables, lookup: &lookup, event, backend_mac: None, next_hop, sender: None };
+    let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop };
     let connection = find_or_create(state, find_service, request, |_| next_hop);
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let backend_path = match connection {
@@ -263,14 +262,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     let lookup = flow.ct_key(from.segment, source, Target::ToService(destination));
     let event = Event::of(flow.tcp_flags, true);
     let chosen_mac = MacAddr::from_u64(addresses.destination);
-    let request = Request {
-        tables,
-        lookup: &lookup,
-        event,
-        backend_mac: Some(chosen_mac),
-        next_hop: None,
-        sender: None,
-    };
+    let request =
+        Request { tables, lookup: &lookup, event, backend_mac: Some(chosen_mac), next_hop: None };
     let connection = find_or_create(
         state,
         || services.published(frontend),

@@ -9,7 +9,7 @@ use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, icmp, icmpv6, protocol, tcp};
 use zerocopy::FromBytes;
 
-use super::connect::{Request, end_if_needlessly_remapped, find_or_create};
+use super::connect::{Request, end_needless_remapping, find_or_create};
 use super::published::RELAY_MAC;
 use super::{abort, client_snat, errors, lan, lan_neighbors, published};
 use crate::bridge::host_port;
@@ -233,9 +233,8 @@ fn translate_request<T: Trace>(
     let find_service =
         || services.find(listener).filter(|_| !is_reply_to_vip(state, tables, from, &flow));
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
-    let sender = from.port.identity.as_deref();
-    let request =
-        Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None, sender };
+    end_needless_remapping(state, from, &lookup, event);
+    let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None };
     let connection = find_or_create(state, find_service, request, |backend| {
         // Skip a backend that is the sender itself at another of its IP addresses: hairpin NAT
         // works only if client and backend address match.
@@ -456,9 +455,8 @@ fn track_direct<T: Trace>(
     let Ends { source: client, destination: backend } = flow.tuple;
     let lookup = flow.ct_key(from.segment, client, Target::ToService(backend));
     let event = Event::of(flow.tcp_flags, true);
-    let sender = from.port.identity.as_deref();
-    let is_kept = |entry: &Found<'_>| !end_if_needlessly_remapped(state, *entry, event, sender);
-    let connection = match state.find(&lookup).filter(is_kept) {
+    end_needless_remapping(state, from, &lookup, event);
+    let connection = match state.find(&lookup) {
         Some(entry) => {
             entry.update(event, state.tick);
             entry.connection
