@@ -12,6 +12,7 @@ def document(build, member):
     """Runs rustdoc against the build's libraries, which `cargo doc` would compile again."""
     name, source, edition = (member["target"][key] for key in ("name", "src_path", "edition"))
     environment = dict(os.environ, RUSTC_BOOTSTRAP="1", CARGO_PKG_VERSION="0.0.0", CARGO_PKG_NAME=name)
+    environment["CARGO_MANIFEST_DIR"] = str(Path(member["manifest_path"]).parent)
     command = ["rustdoc", source, f"--crate-name={name}", f"--edition={edition}", "--cap-lints=allow"]
     command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items"]
     command += [f'--cfg=feature="{feature}"' for feature in member["features"]]

@@ -11,6 +11,7 @@ pub(crate) enum Version {
     V0_2,
     V0_3,
     V0_4,
+    V0_5,
     Current,
 }
 

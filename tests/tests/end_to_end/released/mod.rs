@@ -27,6 +27,7 @@ macro_rules! test_each_release {
     ($($tests:tt)+) => {
         test_each_release!(before_0_4: $($tests)+);
         test_each_release!(@ r41a8d0e2 $($tests)+);
+        test_each_release!(@ ree3e558c $($tests)+);
     };
 }
 

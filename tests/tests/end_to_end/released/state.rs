@@ -23,6 +23,8 @@ const NEW_STATE_NAMES: [&str; 8] = [
 /// The tables that keep rows when no object is left: the format number, and addresses in
 /// quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
+/// This file is removed with the last port of kind `device`.
+const ISOLATION_SCRIPT: &str = "isolated-by-name";
 
 test_each_release! {
     a_standalone_host_keeps_its_objects_and_can_remove_them,
@@ -32,7 +34,7 @@ test_each_release! {
 
 fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     let pair = HostPair::new(release);
-    let old_contents = unpack(release, "standalone", &pair);
+    let mut old_contents = unpack(release, "standalone", &pair);
     let host = start(release, "standalone", &pair);
     host.remove_objects();
     host.stop();
@@ -40,6 +42,8 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     // Leftover rows would show that the current binary does not know one of the released database
     // tables.
     let new_contents = Contents::of(&pair.state_dir());
+    assert!(!new_contents.files.contains(ISOLATION_SCRIPT));
+    old_contents.files.remove(ISOLATION_SCRIPT);
     new_contents.assert_nothing_renamed(&old_contents);
     for (table, rows) in &old_contents.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
