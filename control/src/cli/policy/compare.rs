@@ -88,7 +88,8 @@ impl Report {
         };
         if let Some(difference) = declared.difference(&found.own_rules) {
             let problem = format!("{container}: in network {name}, {difference}");
-            self.problems.insert(format!("{problem}; create the container again"));
+            let fix = "create the container again, or change the file to match";
+            self.problems.insert(format!("{problem}; {fix}"));
         }
         if !network.external
             && let Some(difference) = network_rules.difference(&found.network_rules)

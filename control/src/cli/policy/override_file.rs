@@ -32,6 +32,10 @@ pub(super) fn users_part(text: &str) -> &str {
     }
 }
 
+pub(super) fn has_suggestion(text: &str) -> bool {
+    text.contains(MARKER)
+}
+
 pub(super) fn with_rules(users_part: &str, rules: &str) -> String {
     let separator = if users_part.is_empty() || users_part.ends_with('\n') { "" } else { "\n" };
     format!("{users_part}{separator}{}", document(rules))

@@ -189,7 +189,15 @@ fn write(path: &Path, rules: &str) -> Result<(), Failure> {
     let users_part = override_file::users_part(&old_text);
     let text = override_file::with_rules(users_part, rules);
     fs::write(path, text).map_err(|error| Failure::of_file(path, error))?;
-    print(format!("wrote {}", path.display()))
+    print(format!("wrote {}", path.display()))?;
+    if override_file::has_suggestion(users_part) {
+        let line = users_part.lines().count() + 1;
+        print(format!(
+            "The earlier suggestion was edited, so it is kept. The rules from line {line} on \
+             override its rules; edit only those"
+        ))?;
+    }
+    Ok(())
 }
 
 fn warn(message: &str) {

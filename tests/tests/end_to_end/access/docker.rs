@@ -86,6 +86,12 @@ fn check_second_suggestion(host: &Machine) {
         &host.run("cd /tmp/shop && docker compose config"),
         &["cpu_shares: 67", "domain:example.org port 80", "domain:example.net port 80"],
     );
+
+    host.run("cd /tmp/shop && sed -i s/@host/any/ compose.override.yaml");
+    let report = host.run("cd /tmp/shop && heddle policy suggest -p shop --write");
+    let line =
+        host.run("grep -n checksum /tmp/shop/compose.override.yaml | tail -n 1 | cut -d: -f1");
+    assert_contains(&report, &format!("from line {} on", line.trim()));
 }
 
 /// Reconnects containers without their options, as Compose does after a change of the network. One
