@@ -98,6 +98,9 @@ pub(super) fn forward_request<T: Trace>(
         }
         let tuple = Ends { source, destination: connection.backend };
         apply_translation::<T>(state, connection, flow, tuple, packet);
+        if source.address != connection.client.address {
+            state.trace::<T>(|| TraceEvent::Masqueraded { old: flow.tuple, new: tuple });
+        }
     }
     send_by(from, port, backend.next_hop, addresses, packet).map_continue(Some)
 }

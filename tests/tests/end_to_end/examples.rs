@@ -148,8 +148,17 @@ fn clients_on_a_lan_reach_the_healthy_backends_of_a_vip() {
 #[test]
 fn two_machines_are_balanced_with_snat_and_by_direct_routing() {
     let testbed = Testbed::<Lan<5>>::lan();
-    assert_eq!(run_page(&testbed.hosts, &read(BALANCER_PAGE)), [2, 2, 1, 4]);
-    assert_healthy(&testbed.hosts[0], "examples/balancer.toml");
+    let balancer = &testbed.hosts[0];
+    let page = read(BALANCER_PAGE);
+    let (with_snat, rest) = page.split_once("\n## Keep the client's address").unwrap();
+    let (direct, stop) = rest.split_once("\n## Stop it").unwrap();
+    let explain = "heddle explain tcp 192.0.2.15 192.0.2.100:80";
+    assert_eq!(run_page(&testbed.hosts, with_snat), [2, 2, 1, 1]);
+    assert_contains(&balancer.run(explain), "nat      192.0.2.2:");
+    assert_eq!(run_page(&testbed.hosts, direct), [4]);
+    assert!(!balancer.run(explain).contains("nat      "));
+    assert_healthy(balancer, "balancer.toml");
+    assert_eq!(run_page(&testbed.hosts, stop), [3]);
 }
 
 fn read(path: &str) -> String {
