@@ -15,6 +15,7 @@ const NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 const MARKER: &str = "--- # heddle policy suggest, checksum ";
+const OVERRIDDEN_MARKER: &str = "--- # The suggested rules below override each `acl` here.";
 
 pub(super) fn default_path() -> PathBuf {
     NAMES.map(PathBuf::from).into_iter().find(|path| path.exists()).unwrap_or(NAMES[1].into())
@@ -34,6 +35,14 @@ pub(super) fn users_part(text: &str) -> &str {
 
 pub(super) fn has_suggestion(text: &str) -> bool {
     text.contains(MARKER)
+}
+
+/// Changes the heading of each suggestion in `text`, before another is appended.
+pub(super) fn mark_overridden(text: &str) -> String {
+    let mark = |line: &str| {
+        if line.starts_with(MARKER) { format!("{OVERRIDDEN_MARKER}\n") } else { line.to_owned() }
+    };
+    text.split_inclusive('\n').map(mark).collect()
 }
 
 pub(super) fn with_rules(users_part: &str, rules: &str) -> String {
@@ -57,5 +66,11 @@ mod tests {
             assert_eq!(users_part(&edited), edited);
             assert_eq!(users_part(&with_rules(&edited, "a: 3\n")), edited);
         }
+    }
+
+    #[test]
+    fn marking_changes_only_the_heading() {
+        let marked = mark_overridden(&with_rules("b: 1\r\n", "a: 1"));
+        assert_eq!(marked, format!("b: 1\r\n{OVERRIDDEN_MARKER}\na: 1"));
     }
 }

@@ -63,10 +63,12 @@ pub(in crate::cli) fn run(
     for service in &suggestion.unseen_services {
         warn(&format!("service {service} was not observed, and gets no rules"));
     }
-    match path {
-        Some(path) => write(&path, &suggestion.text),
-        None => print(suggestion.text),
+    let Some(path) = path else { return print(suggestion.text) };
+    write(&path, &suggestion.text)?;
+    for (service, rule) in &suggestion.added_rules {
+        print(escape_controls(&format!("{service}: added `{rule}`"), &[]))?;
     }
+    Ok(())
 }
 
 fn resolve_files(
@@ -187,7 +189,7 @@ fn write(path: &Path, rules: &str) -> Result<(), Failure> {
         text => text.map_err(|error| Failure::of_file(path, error))?,
     };
     let users_part = override_file::users_part(&old_text);
-    let text = override_file::with_rules(users_part, rules);
+    let text = override_file::with_rules(&override_file::mark_overridden(users_part), rules);
     fs::write(path, text).map_err(|error| Failure::of_file(path, error))?;
     print(format!("wrote {}", path.display()))?;
     if override_file::has_suggestion(users_part) {

@@ -87,11 +87,13 @@ fn check_second_suggestion(host: &Machine) {
         &["cpu_shares: 67", "domain:example.org port 80", "domain:example.net port 80"],
     );
 
-    host.run("cd /tmp/shop && sed -i s/@host/any/ compose.override.yaml");
+    // The log still has the connection of the deleted rule.
+    host.run("cd /tmp/shop && sed -i /domain:example.org/d compose.override.yaml");
     let report = host.run("cd /tmp/shop && heddle policy suggest -p shop --write");
-    let line =
-        host.run("grep -n checksum /tmp/shop/compose.override.yaml | tail -n 1 | cut -d: -f1");
+    let line = host.run("grep -n checksum /tmp/shop/compose.override.yaml | cut -d: -f1");
     assert_contains(&report, &format!("from line {} on", line.trim()));
+    let added = Vec::from_iter(report.lines().filter(|line| line.contains(": added ")));
+    assert_eq!(added, ["api: added `allow tcp to domain:example.org port 80`"]);
 }
 
 /// Reconnects containers without their options, as Compose does after a change of the network. One

@@ -69,6 +69,8 @@ pub struct Suggestion {
     pub text: String,
     /// The file's services that were not observed, and have no rules.
     pub unseen_services: Vec<String>,
+    /// The rules that it adds to services that had rules before, each with its service.
+    pub added_rules: Vec<(String, AccessRule)>,
 }
 
 /// By service and network.
@@ -115,7 +117,17 @@ pub fn suggest(
         unseen_services: &unseen_services,
         is_audit,
     };
-    Ok(Suggestion { text: file.to_string(), unseen_services })
+    Ok(Suggestion { text: file.to_string(), unseen_services, added_rules: added_rules(&services) })
+}
+
+fn added_rules(services: &Services<'_>) -> Vec<(String, AccessRule)> {
+    let mut added = Vec::new();
+    for (service, networks) in services {
+        let with_rules = networks.values().filter(|needs| needs.has_existing_rules());
+        let rules = with_rules.flat_map(Needs::new_rules);
+        added.extend(rules.map(|rule| ((*service).to_owned(), rule)));
+    }
+    added
 }
 
 /// The name of the one project that `endpoints` have.

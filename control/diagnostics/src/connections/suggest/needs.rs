@@ -32,7 +32,7 @@ pub(super) struct Needs {
 pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>, deployment: &Deployment) {
     let rules = Vec::from_iter(networks.values().flat_map(Needs::rules));
     let domains = Vec::from_iter(rules.iter().filter_map(allowed_domain));
-    let has_rules = networks.values().any(|needs| !needs.existing.rules.is_empty());
+    let has_rules = networks.values().any(Needs::has_existing_rules);
     let has_filter = if has_rules {
         networks.iter().any(|(name, needs)| {
             let network = deployment.networks.get(*name);
@@ -159,10 +159,19 @@ impl Needs {
     /// The existing rules, with the new ones before their final denial.
     pub(super) fn rules(&self) -> Vec<AccessRule> {
         let mut rules = self.existing.rules.clone();
-        let mut added = self.observed_rules();
-        added.retain(|new| !rules.iter().any(|old| covers(old, new)));
         let end = rules.iter().position(AccessRule::is_unconditional).unwrap_or(rules.len());
-        rules.splice(end..end, added);
+        rules.splice(end..end, self.new_rules());
+        rules
+    }
+
+    pub(super) fn has_existing_rules(&self) -> bool {
+        !self.existing.rules.is_empty()
+    }
+
+    /// The rules for what the existing ones do not allow.
+    pub(super) fn new_rules(&self) -> Vec<AccessRule> {
+        let mut rules = self.observed_rules();
+        rules.retain(|new| !self.existing.rules.iter().any(|old| covers(old, new)));
         rules
     }
 
