@@ -26,6 +26,8 @@ const UNDERLAY_TOML: &str = "\n[underlay]\nvxlan_port = 4790\n";
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const NO_SYSTEMD_ADVICE: &str = "systemd is not running: start the daemon with `heddle run`";
+const NO_SYSTEMD_RESTART_ADVICE: &str =
+    "heddle is already running, without systemd: restart it if its configuration has changed";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
@@ -77,7 +79,8 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     }
     setup_podman::run(&program)?;
     if !has_systemd() {
-        return print(NO_SYSTEMD_ADVICE);
+        let is_running = stop::is_running(&config.host.api);
+        return print(if is_running { NO_SYSTEMD_RESTART_ADVICE } else { NO_SYSTEMD_ADVICE });
     }
     require_no_other_daemon(&config.host.api)?;
     systemctl(&["enable", UNIT])?;

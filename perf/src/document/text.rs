@@ -5,7 +5,7 @@ use std::fmt;
 use dataplane::columns;
 
 use super::pair::HEADINGS;
-use super::{Document, PERCENTILE, Pair, Unavailable};
+use super::{Document, Figure, HEDDLE, PERCENTILE, Pair, Unavailable};
 
 impl fmt::Display for Document {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -17,7 +17,7 @@ impl fmt::Display for Document {
             columns::write_compact(f, HEADINGS, pairs.map(Pair::cells))?;
             self.notes_of(table).try_for_each(|note| writeln!(f, "{note}"))?;
         }
-        if !self.figures.is_empty() {
+        if self.figures.iter().any(needs_legend) {
             writeln!(f, "\n{LEGEND}")?;
         }
         for Unavailable { table, subject, reason } in &self.unavailable {
@@ -25,6 +25,11 @@ impl fmt::Display for Document {
         }
         Ok(())
     }
+}
+
+/// Whether a figure has a range, a ratio or a reference.
+fn needs_legend(figure: &Figure) -> bool {
+    figure.values.len() > 1 || figure.key.subject != HEDDLE || figure.reference.is_some()
 }
 
 /// The terminal shows only the median and p99 of a latency distribution. The HTML page has the

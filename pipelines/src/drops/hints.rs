@@ -14,7 +14,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         PORT_FULL => {
             "Speed up the receiver, or reduce the sending rate. A guest that is not running also causes this."
         }
-        PORT_FAILED => "Bring the egress device up, with an MTU that fits the packet.",
+        PORT_FAILED => {
+            "Bring the egress device up, with an MTU that fits the packet. A guest that is not attached also causes this."
+        }
         BAD_OFFLOAD => {
             "The sender's driver must set valid offload metadata; `ethtool -K` turns its offloads off. \
              A guest before Linux 4.14 needs QEMU's `host_ufo=off`."
