@@ -11,6 +11,7 @@ use crate::lab::underlay::Underlay;
 use crate::lab::{Result, vxlan};
 
 const WITHOUT_POLLING: &str = "heddle, without polling";
+const OWN_CIPHER: &str = "heddle, with its own cipher";
 
 /// Each workload, with the name of its cost when instructions are counted.
 const WORKLOADS: [(SocketWorkload, &str); 3] = [
@@ -29,12 +30,16 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         table.add_unavailable(KERNEL_ESP, format!("{error}; {hint}"));
         return Ok(());
     }
-    let mut without_polling =
-        plan(context, underlay, HostKind::Heddle, Variant::Default, Some(Encryption::Agreed));
-    without_polling.settings.host += "busy_poll = false\n";
+    let start_with = |host_toml: &str| {
+        let encryption = Some(Encryption::Agreed);
+        let mut plan = plan(context, underlay, HostKind::Heddle, Variant::Default, encryption);
+        plan.settings.host += host_toml;
+        start_plan(context, plan)
+    };
     let systems = [
         (HEDDLE, start(HostKind::Heddle, Some(Encryption::Agreed))?),
-        (WITHOUT_POLLING, start_plan(context, without_polling)?),
+        (WITHOUT_POLLING, start_with("busy_poll = false\n")?),
+        (OWN_CIPHER, start_with("crypto = \"heddle\"\n")?),
         (KERNEL_ESP, kernel),
         (KERNEL_VXLAN, start(HostKind::Kernel, None)?),
     ];
