@@ -179,6 +179,7 @@ impl Host {
         let needs_no_pass = difference == Difference::AddedTcpPorts
             && !self.cleanup.for_rules.queued.rules
             && self.verify_kernel();
+        let commits = self.own_commits();
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
             self.devices.invalidate();
         }
@@ -187,7 +188,7 @@ impl Host {
         self.record_targets();
         self.install_rules(old_forwards);
         if needs_no_pass && self.cleanup.for_rules.queued.rules {
-            self.cleanup.for_rules.queued.rules = !self.was_only_commit();
+            self.cleanup.for_rules.queued.rules = !self.was_only_writer(commits);
         }
         if difference == Difference::Links {
             self.configure_link();

@@ -28,16 +28,22 @@ impl Host {
         is_intact
     }
 
-    /// Whether exactly one nftables transaction, heddle's own, was committed since
-    /// [`Self::verify_kernel`] last checked the tables.
-    pub(super) fn was_only_commit(&mut self) -> bool {
-        let expected_gen = self.nft_generation.and_then(|generation| generation.checked_add(1));
-        let current_gen = self.nftables().and_then(Nftables::generation);
-        let is_sole_commit = current_gen.is_ok_and(|current| Some(current) == expected_gen);
-        if is_sole_commit {
-            self.nft_generation = expected_gen;
+    /// The number of nftables transactions that heddle has committed for the tables.
+    pub(super) fn own_commits(&self) -> u32 {
+        self.nftables.as_ref().map_or(0, Nftables::commits)
+    }
+
+    /// Whether only heddle has committed nftables transactions since [`Self::verify_kernel`] last
+    /// checked the tables. `commits_then` is [`Self::own_commits`] at that time.
+    pub(super) fn was_only_writer(&mut self, commits_then: u32) -> bool {
+        let commits = self.own_commits().wrapping_sub(commits_then);
+        let expected = self.nft_generation.and_then(|generation| generation.checked_add(commits));
+        let current = self.nftables().and_then(Nftables::generation);
+        let was_only_writer = current.is_ok_and(|current| Some(current) == expected);
+        if was_only_writer {
+            self.nft_generation = expected;
         }
-        is_sole_commit
+        was_only_writer
     }
 
     pub(super) fn configure_kernel(&mut self) {

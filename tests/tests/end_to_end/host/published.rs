@@ -207,6 +207,30 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     assert_contains(&setup.run("host", "nft list table inet watch"), "counter packets 0 ");
 }
 
+/// A datagram that missed the DNAT rule would reach the proxy, which no forward chain filters.
+#[test]
+fn a_forward_rule_blocks_a_port_while_other_ports_are_published() {
+    let mut setup = HostSetup::start(Plan::pair(""));
+    setup.publish("a", None, 5060);
+    setup.nft(
+        "table inet site {
+            chain forward { type filter hook forward priority 0; iifname wan counter drop; }
+            chain input { type filter hook input priority 10; udp dport 5060 counter; }
+        }",
+    );
+    // A dropped datagram leaves no conntrack entry, so each one passes the NAT rules.
+    let socket = setup.netns("outside").bind_udp("0.0.0.0:0");
+    let sender = Repeater::start(move || {
+        socket.send_to(server::tftp_request(0).as_bytes(), (HOST[0], 5060)).unwrap();
+    });
+    for port in 6000..6020 {
+        setup.publish("b", None, port);
+    }
+    drop(sender.stop());
+    assert!(!setup.run("host", "nft list chain inet site forward").contains("counter packets 0 "));
+    assert_contains(&setup.run("host", "nft list chain inet site input"), "counter packets 0 ");
+}
+
 #[test]
 fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     let mut setup = HostSetup::start(Plan::pair(""));

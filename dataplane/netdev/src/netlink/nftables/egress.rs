@@ -30,7 +30,7 @@ impl Nftables {
         messages.extend([
             message(NEW_TABLE, &[]),
             message(NEW_CHAIN, &[text(3, CHAIN), hook, text(7, "filter")]),
-            message(NEW_RULE, &[text(2, CHAIN), rule.encode()]),
+            message(NEW_RULE, &[text(2, CHAIN), rule.encode("")]),
         ]);
         self.commit(Context { operation: "create nftables table", device: table }, messages)
     }

@@ -1,15 +1,21 @@
 //! Reads the ruleset: its generation, and the chains and rules of every table.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use netlink_packet_core::NLM_F_DUMP;
 
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
 use super::super::{Context, Error};
+use super::table::Attachment;
 use super::{NFT_SUBSYS, Nftables};
 
 const GET_CHAIN: u16 = NFT_SUBSYS << 8 | 4;
 const GET_RULE: u16 = NFT_SUBSYS << 8 | 7;
+const GET_SET: u16 = NFT_SUBSYS << 8 | 10;
 const GET_ELEMENTS: u16 = NFT_SUBSYS << 8 | 13;
 const GET_GENERATION: u16 = NFT_SUBSYS << 8 | 16;
+const NFT_CHAIN_BINDING: u32 = 4;
+const NFT_SET_ANONYMOUS: u32 = 1;
 const RULESET_CONTEXT: Context<'static> =
     Context { operation: "list", device: "the nftables ruleset" };
 
@@ -55,14 +61,23 @@ pub struct Expression {
     pub data: Vec<u8>,
 }
 
+/// The chains and sets of one table, by name. Anonymous ones are left out: they are deleted with
+/// their rule.
+pub(super) struct Contents {
+    /// The attachment is `None` for a regular chain.
+    pub(super) chains: BTreeMap<String, Option<Attachment>>,
+    pub(super) sets: BTreeSet<String>,
+}
+
 impl Nftables {
     /// A number that changes with every transaction.
     ///
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no nftables.
     pub fn generation(&mut self) -> Result<u32, Error> {
-        let response =
-            self.0.query(RULESET_CONTEXT, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
+        let response = self
+            .netlink
+            .query(RULESET_CONTEXT, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
         let generation = response.and_then(|response| Attributes(&response.attributes).number(1));
         generation.ok_or_else(|| RULESET_CONTEXT.decode_error("no generation"))
     }
@@ -105,9 +120,9 @@ impl Nftables {
     ) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let filter = [text(1, &chain.table), text(2, set)].concat();
         let dump_request =
-            self.0.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
+            self.netlink.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
         let mut elements = Vec::new();
-        self.0.send_and_receive(RULESET_CONTEXT, &dump_request, &mut |part: Message| {
+        self.netlink.send_and_receive(RULESET_CONTEXT, &dump_request, &mut |part: Message| {
             let element_list = Attributes(&part.attributes).nested(3);
             elements.extend(element_list.map(|(_, element)| element.to_vec()));
             elements.len() <= limit
@@ -115,15 +130,36 @@ impl Nftables {
         Ok((elements.len() <= limit).then_some(elements))
     }
 
+    /// Lists a table's chains and sets. A missing table has none.
+    pub(super) fn contents(&mut self, family: u8, table: &str) -> Result<Contents, Error> {
+        let is_in_table = |object: Attributes<'_>| object.text(1).is_some_and(|name| name == table);
+        let chains = self.dump_objects(&Message::new(GET_CHAIN, family, vec![]), |_, chain| {
+            let is_named = chain.number(10).unwrap_or(0) & NFT_CHAIN_BINDING == 0;
+            let name = chain.text(3).filter(|_| is_named && is_in_table(chain))?;
+            Some((name, parse_attachment(chain)))
+        })?;
+        let sets = self.dump_objects(&Message::new(GET_SET, family, vec![]), |_, set| {
+            let is_named = set.number(3).unwrap_or(0) & NFT_SET_ANONYMOUS == 0;
+            set.text(2).filter(|_| is_named && is_in_table(set))
+        })?;
+        Ok(Contents { chains: chains.into_iter().collect(), sets: sets.into_iter().collect() })
+    }
+
     fn dump_objects<T>(
         &mut self,
         request: &Message,
         parse: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let messages = self.0.dump(RULESET_CONTEXT, request)?;
+        let messages = self.netlink.dump(RULESET_CONTEXT, request)?;
         let parse = |item: &Message| parse(item.family(), Attributes(&item.attributes));
         Ok(messages.iter().filter_map(parse).collect())
     }
+}
+
+fn parse_attachment(chain: Attributes<'_>) -> Option<Attachment> {
+    let hook = chain.nested(4);
+    let priority = hook.number(2)?.cast_signed();
+    Some(Attachment { kind: chain.text(7)?, hook: hook.number(1)?, priority })
 }
 
 fn parse_expression(bytes: &[u8]) -> Option<Expression> {

@@ -1,13 +1,14 @@
-//! An nftables client (`linux/netfilter/nf_tables.h`): replaces whole tables atomically, and lists
-//! the chains and rules of all tables.
+//! An nftables client (`linux/netfilter/nf_tables.h`): replaces whole tables, and lists the chains
+//! and rules of all tables.
 
 mod egress;
 mod listing;
+mod replacement;
 mod rule;
 mod set;
 mod table;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use rustix::io::Errno;
 
 pub use super::netfilter::Attributes;
@@ -17,6 +18,7 @@ use crate::sockopt::set_send_buffer;
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
 pub use rule::{Action, Key, Mark, Match, Rule, state, status};
 pub use set::Set;
+use table::NEW_SET;
 pub use table::{Chain, ChainKind, Hook, Table};
 
 const BATCH_BEGIN: u16 = 16;
@@ -25,22 +27,35 @@ const BATCH_END: u16 = 17;
 const NFT_SUBSYS: u16 = 10;
 const NEW_TABLE: u16 = NFT_SUBSYS << 8;
 const DELETE_TABLE: u16 = NFT_SUBSYS << 8 | 2;
+const DELETE_CHAIN: u16 = NFT_SUBSYS << 8 | 5;
+const DELETE_RULES: u16 = NFT_SUBSYS << 8 | 8;
+const DELETE_SET: u16 = NFT_SUBSYS << 8 | 11;
 
 /// A netlink connection to nftables, in the namespace where it was opened. Keep it open between
 /// changes: closing it waits for an RCU grace period if anything was deleted.
 #[derive(Debug)]
-pub struct Nftables(Netlink);
+pub struct Nftables {
+    netlink: Netlink,
+    commits: u32,
+}
 
 impl Nftables {
     /// Connects in the calling thread's namespace.
     pub fn open() -> Result<Self, Error> {
-        Netlink::open_netfilter().map(Self)
+        Netlink::open_netfilter().map(|netlink| Self { netlink, commits: 0 })
     }
 
-    /// Creates a table, or replaces the one of its name.
+    /// The number of transactions that this connection has committed. Each has raised the
+    /// [generation](Self::generation) by one, unless it changed nothing.
+    pub fn commits(&self) -> u32 {
+        self.commits
+    }
+
+    /// Creates a table, or replaces the one of its name. In each chain, a packet passes either the
+    /// old rules or the new ones.
     ///
     /// # Errors
-    /// [`enum@Error`]; the table is unchanged then.
+    /// [`enum@Error`]. If the kernel rejects the new table, the old one is unchanged.
     pub fn replace(&mut self, table: &Table) -> Result<(), Error> {
         self.replace_with(table, &[])
     }
@@ -62,9 +77,10 @@ impl Nftables {
         const OWNER: u32 = 2;
         let attributes = [text(1, &table.name), super::netfilter::u32_attr(2, OWNER)].concat();
         let mut messages = vec![Message::new(NEW_TABLE, INET, attributes)];
-        messages.extend(table.create_messages(INET, &[]));
+        messages.extend(table.set_messages(INET, &table.sets_with(&[]), ""));
+        messages.extend(table.chain_messages(INET, ""));
         self.commit(Context { operation: "create nftables table", device: &table.name }, messages)?;
-        Ok(self.0.socket)
+        Ok(self.netlink.socket)
     }
 
     /// Removes a table of the `inet` family, if it exists.
@@ -76,18 +92,6 @@ impl Nftables {
     pub fn remove_arp(&mut self, table: &str) -> Result<(), Error> {
         // The kernel may lack the family.
         ignore_errnos(&[Errno::OPNOTSUPP], self.remove_from(ARP, table))
-    }
-
-    fn replace_in(
-        &mut self,
-        family: u8,
-        table: &Table,
-        sets: &[(String, Set)],
-    ) -> Result<(), Error> {
-        let mut messages = delete_table_messages(family, &table.name);
-        messages.push(Message::new(NEW_TABLE, family, text(1, &table.name)));
-        messages.extend(table.create_messages(family, sets));
-        self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
     }
 
     fn remove_from(&mut self, family: u8, table: &str) -> Result<(), Error> {
@@ -102,18 +106,25 @@ impl Nftables {
         let delimiter = |kind| (Message { kind, header, attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
-            let flags = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
+            let flags = match message.kind {
+                DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET => 0,
+                // The elements would otherwise be added to those of an existing set.
+                NEW_SET => NLM_F_CREATE | NLM_F_EXCL,
+                _ => NLM_F_CREATE | NLM_F_APPEND,
+            };
             (message, flags | if number == count { NLM_F_ACK } else { 0 })
         });
         // All messages share one sequence number, so an error for any of them is reported as the
         // result of the whole transaction.
         let messages =
             [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]);
-        let batch = self.0.encode(messages);
+        let batch = self.netlink.encode(messages);
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it
         // fails, the send reports the error.
-        let _ = set_send_buffer(&self.0.socket, batch.len() + 4096);
-        self.0.send_and_receive::<Message>(context, &batch, &mut |_| true).map(drop)
+        let _ = set_send_buffer(&self.netlink.socket, batch.len() + 4096);
+        self.netlink.send_and_receive::<Message>(context, &batch, &mut |_| true)?;
+        self.commits = self.commits.wrapping_add(1);
+        Ok(())
     }
 }
 

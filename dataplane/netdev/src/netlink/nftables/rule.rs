@@ -118,7 +118,7 @@ pub enum Mark {
 
 impl Mark {
     /// Loads the mark into register 1. Its key is 3 both as `NFT_META_MARK` and as `NFT_CT_MARK`.
-    fn load(self) -> Vec<u8> {
+    fn load(self) -> Expression {
         match self {
             Self::Packet => load_meta(REG_1, 3),
             Self::Connection => numeric_expr("ct", &[(1, REG_1), (2, 3)]),
@@ -126,7 +126,7 @@ impl Mark {
     }
 
     /// Stores register 1 as the mark.
-    fn store(self) -> Vec<u8> {
+    fn store(self) -> Expression {
         match self {
             Self::Packet => numeric_expr("meta", &[(2, 3), (3, REG_1)]),
             Self::Connection => numeric_expr("ct", &[(2, 3), (4, REG_1)]),
@@ -137,9 +137,17 @@ impl Mark {
 /// An nftables rule: match conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The rule's match conditions, as encoded nftables expressions.
-    conditions: Vec<Vec<u8>>,
-    action: Vec<Vec<u8>>,
+    conditions: Vec<Expression>,
+    action: Vec<Expression>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Expression {
+    kind: &'static str,
+    /// The set that it uses. It is not yet encoded, because a replacement stages sets under other
+    /// names.
+    set: Option<String>,
+    attributes: Vec<u8>,
 }
 
 /// The nftables data registers `NFT_REG_1` and `NFT_REG_2`.
@@ -222,7 +230,7 @@ impl Rule {
     /// set](super::Set::DynamicDevicePairs), and then looks up (input, output).
     #[must_use]
     pub fn if_same_device(mut self, set: &str) -> Self {
-        let insert_pair = expression("dynset", &[text(1, set), u32_attr(3, 0), u32_attr(4, REG_1)]);
+        let insert_pair = expression("dynset", &[u32_attr(3, 0), u32_attr(4, REG_1)]).using(set);
         self.conditions.extend([load_meta(REG_1, 6), load_meta(REG_2, 6), insert_pair]);
         self.if_in(Key::InputAndOutput, set)
     }
@@ -288,14 +296,29 @@ impl Rule {
         self
     }
 
-    /// Encodes the rule's conditions and action as the attribute `NFTA_RULE_EXPRESSIONS`.
-    pub(super) fn encode(&self) -> Vec<u8> {
-        nested(4, &[&self.conditions[..], &self.action].concat())
+    /// Encodes the rule's conditions and action as the attribute `NFTA_RULE_EXPRESSIONS`. The
+    /// names of sets get `set_suffix`.
+    pub(super) fn encode(&self, set_suffix: &str) -> Vec<u8> {
+        let expressions = self.conditions.iter().chain(&self.action);
+        nested(4, &Vec::from_iter(expressions.map(|expression| expression.encode(set_suffix))))
+    }
+}
+
+impl Expression {
+    fn using(self, set: &str) -> Self {
+        Self { set: Some(set.to_owned()), ..self }
+    }
+
+    fn encode(&self, set_suffix: &str) -> Vec<u8> {
+        // The name is the first attribute of both `lookup` and `dynset`.
+        let set = self.set.as_ref().map(|name| text(1, &format!("{name}{set_suffix}")));
+        let attributes = [set.unwrap_or_default(), self.attributes.clone()];
+        nested(1, &[text(1, self.kind), nested(2, &attributes)])
     }
 }
 
 impl Match {
-    fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
+    fn encode(&self, must_match: bool) -> Vec<Expression> {
         let match_meta =
             |key, value: &[u8]| vec![load_meta(REG_1, key), cmp_expr(value, must_match)];
         let load_ct = |key| numeric_expr("ct", &[(1, REG_1), (2, key)]);
@@ -331,7 +354,7 @@ impl Match {
 }
 
 impl Action {
-    fn encode(&self) -> Vec<Vec<u8>> {
+    fn encode(&self) -> Vec<Expression> {
         const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
         let load_immediate = |register, value: &[u8]| {
             expression("immediate", &[u32_attr(1, register), data_attribute(2, value)])
@@ -371,7 +394,7 @@ impl Action {
 
 /// The expressions that match an IP address against a prefix. `offsets` locates the address in the
 /// IPv4 and the IPv6 header.
-fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
+fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Expression> {
     let octets = octets(address);
     let netmask =
         u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
@@ -383,55 +406,55 @@ fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) 
     expressions
 }
 
-fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Vec<u8>> {
+fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Expression> {
     let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
     [Match::IsIpv4(is_v4).encode(true), vec![load_payload(NETWORK_HEADER, offset, size)]].concat()
 }
 
-fn load_payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
+fn load_payload(base: u32, offset: u32, length: u32) -> Expression {
     numeric_expr("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
 }
 
-fn load_meta(register: u32, key: u32) -> Vec<u8> {
+fn load_meta(register: u32, key: u32) -> Expression {
     numeric_expr("meta", &[(1, register), (2, key)])
 }
 
 /// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one
 /// more attribute: the register that receives a map's result, or the flag that negates the match.
-fn set_lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
-    expression("lookup", &[text(1, set), u32_attr(2, REG_1), extra])
+fn set_lookup(set: &str, extra: Vec<u8>) -> Expression {
+    expression("lookup", &[u32_attr(2, REG_1), extra]).using(set)
 }
 
 /// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
-fn numeric_expr(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
-    expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| u32_attr(kind, value))))
+fn numeric_expr(kind: &'static str, attributes: &[(u16, u32)]) -> Expression {
+    expression(kind, &Vec::from_iter(attributes.iter().map(|&(kind, value)| u32_attr(kind, value))))
 }
 
-fn cmp_expr(value: &[u8], is_equal: bool) -> Vec<u8> {
+fn cmp_expr(value: &[u8], is_equal: bool) -> Expression {
     let operator = u32_attr(2, u32::from(!is_equal));
     expression("cmp", &[u32_attr(1, REG_1), operator, data_attribute(3, value)])
 }
 
-fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
+fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Expression {
     let first = data_attribute(3, &range.start().to_be_bytes());
     let last = data_attribute(4, &range.end().to_be_bytes());
     expression("range", &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_inside)), first, last])
 }
 
-fn mask_expr(bits: &[u8]) -> Vec<u8> {
+fn mask_expr(bits: &[u8]) -> Expression {
     bitwise_expr(bits, &vec![0; bits.len()])
 }
 
 /// Replaces register 1 with `(register & and) ^ xor`.
-fn bitwise_expr(and: &[u8], xor: &[u8]) -> Vec<u8> {
+fn bitwise_expr(and: &[u8], xor: &[u8]) -> Expression {
     let length = u32_attr(3, u32::try_from(and.len()).unwrap_or_default());
     let and = data_attribute(4, and);
     let xor = data_attribute(5, xor);
     expression("bitwise", &[u32_attr(1, REG_1), u32_attr(2, REG_1), length, and, xor])
 }
 
-fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
+fn expression(kind: &'static str, attributes: &[Vec<u8>]) -> Expression {
+    Expression { kind, set: None, attributes: attributes.concat() }
 }
 
 fn data_attribute(kind: u16, value: &[u8]) -> Vec<u8> {

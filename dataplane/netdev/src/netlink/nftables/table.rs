@@ -7,8 +7,9 @@ use super::{NFT_SUBSYS, Rule, Set};
 
 pub(super) const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
 pub(super) const NEW_RULE: u16 = NFT_SUBSYS << 8 | 6;
-const NEW_SET: u16 = NFT_SUBSYS << 8 | 9;
+pub(super) const NEW_SET: u16 = NFT_SUBSYS << 8 | 9;
 const NEW_ELEMENTS: u16 = NFT_SUBSYS << 8 | 12;
+const NF_ACCEPT: u32 = 1;
 /// The maximum number of set elements per netlink message, since an attribute is limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
@@ -36,6 +37,14 @@ pub struct Chain {
     pub priority: i32,
     /// Its rules, in order.
     pub rules: Vec<Rule>,
+}
+
+/// The properties of a base chain that cannot be changed once it exists.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Attachment {
+    pub(super) kind: String,
+    pub(super) hook: u32,
+    pub(super) priority: i32,
 }
 
 /// The type of a base chain.
@@ -69,33 +78,62 @@ impl Table {
         self.chains.iter().map(|chain| chain.rules.len()).sum()
     }
 
-    pub(super) fn create_messages(&self, family: u8, sets: &[(String, Set)]) -> Vec<Message> {
-        let message = |kind, attributes: &[Vec<u8>]| {
-            Message::new(kind, family, [text(1, &self.name), attributes.concat()].concat())
-        };
+    /// Its port sets, followed by `others`.
+    pub(super) fn sets_with(&self, others: &[(String, Set)]) -> Vec<(String, Set)> {
+        let ports = self.port_sets.iter();
+        let ports = ports.map(|(name, ranges)| (name.clone(), Set::Ports(ranges.clone())));
+        ports.chain(others.iter().cloned()).collect()
+    }
+
+    /// A message about this table, or about an object in it.
+    pub(super) fn message(&self, family: u8, kind: u16, attributes: &[Vec<u8>]) -> Message {
+        Message::new(kind, family, [text(1, &self.name), attributes.concat()].concat())
+    }
+
+    /// The messages that create `sets`, whose names get `suffix`.
+    pub(super) fn set_messages(
+        &self,
+        family: u8,
+        sets: &[(String, Set)],
+        suffix: &str,
+    ) -> Vec<Message> {
         let mut messages = Vec::new();
-        let ports =
-            self.port_sets.iter().map(|(name, ranges)| (name.clone(), Set::Ports(ranges.clone())));
-        let ports: Vec<_> = ports.collect();
-        for (id, (name, set)) in (1..).zip(ports.iter().chain(sets)) {
-            messages
-                .push(message(NEW_SET, &[text(2, name), set.type_attributes(), u32_attr(10, id)]));
+        for (id, (name, set)) in (1..).zip(sets) {
+            let name = text(2, &format!("{name}{suffix}"));
+            let attributes = [name.clone(), set.type_attributes(), u32_attr(10, id)];
+            messages.push(self.message(family, NEW_SET, &attributes));
             for elements in set.encode_elements().chunks(ELEMENTS_PER_MESSAGE) {
-                messages.push(message(NEW_ELEMENTS, &[text(2, name), nested(3, elements)]));
+                let attributes = [name.clone(), nested(3, elements)];
+                messages.push(self.message(family, NEW_ELEMENTS, &attributes));
             }
         }
-        for Chain { name, kind, hook, priority, rules } in &self.chains {
-            let kind = match (kind, hook) {
-                (ChainKind::Nat, _) => "nat",
-                (ChainKind::Filter, Hook::Output) => "route",
-                (ChainKind::Filter, _) => "filter",
-            };
-            let hook =
-                nested(4, &[u32_attr(1, *hook as u32), u32_attr(2, priority.cast_unsigned())]);
-            messages.push(message(NEW_CHAIN, &[text(3, name), hook, text(7, kind)]));
-            let rule_message = |rule: &Rule| message(NEW_RULE, &[text(2, name), rule.encode()]);
-            messages.extend(rules.iter().map(rule_message));
+        messages
+    }
+
+    /// The messages that create the chains if they are missing, and append their rules.
+    pub(super) fn chain_messages(&self, family: u8, set_suffix: &str) -> Vec<Message> {
+        let mut messages = Vec::new();
+        for chain in &self.chains {
+            let Attachment { kind, hook, priority } = chain.attachment();
+            let hook = nested(4, &[u32_attr(1, hook), u32_attr(2, priority.cast_unsigned())]);
+            let attributes = [text(3, chain.name), hook, u32_attr(5, NF_ACCEPT), text(7, &kind)];
+            messages.push(self.message(family, NEW_CHAIN, &attributes));
+            for rule in &chain.rules {
+                let attributes = [text(2, chain.name), rule.encode(set_suffix)];
+                messages.push(self.message(family, NEW_RULE, &attributes));
+            }
         }
         messages
+    }
+}
+
+impl Chain {
+    pub(super) fn attachment(&self) -> Attachment {
+        let kind = match (self.kind, self.hook) {
+            (ChainKind::Nat, _) => "nat",
+            (ChainKind::Filter, Hook::Output) => "route",
+            (ChainKind::Filter, _) => "filter",
+        };
+        Attachment { kind: kind.to_owned(), hook: self.hook as u32, priority: self.priority }
     }
 }

@@ -1,9 +1,12 @@
 //! The encoding is checked against `nft`, which decodes it independently.
 
+use std::io::ErrorKind;
+use std::net::UdpSocket;
 use std::process::Command;
+use std::thread;
 
 use super::*;
-use crate::testing::host_with_veth;
+use crate::testing::{TempNetns, host_with_veth};
 
 fn sample_table() -> Table {
     let prefix = |address: &str, length| (address.parse().unwrap(), length);
@@ -38,6 +41,12 @@ fn sample_table() -> Table {
     }
 }
 
+fn nft(commands: &str) -> String {
+    let output = Command::new("nft").args(commands.split(' ')).output().unwrap();
+    assert!(output.status.success(), "nft {commands}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
 #[test]
 fn nftables_table_can_be_replaced_listed_and_removed() {
     crate::require_root!();
@@ -49,8 +58,8 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
             nftables.replace(&sample_table()).unwrap();
         }
         assert_ne!(nftables.generation().unwrap(), generation);
-        let listing = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
-        let listing = String::from_utf8(listing.stdout).unwrap();
+        assert_eq!(nftables.generation().unwrap(), generation + nftables.commits());
+        let listing = nft("list ruleset");
         let ruleset = listing.split_whitespace().collect::<Vec<_>>().join(" ");
         for line in [
             "elements = { 80-90, 65000-65535 }",
@@ -78,5 +87,96 @@ fn nftables_table_can_be_replaced_listed_and_removed() {
             nftables.remove("own").unwrap();
         }
         assert_eq!(nftables.rules(Some("own")).unwrap(), []);
+    });
+}
+
+#[test]
+fn a_rejected_table_leaves_nothing_behind() {
+    crate::require_root!();
+    TempNetns::create().run(|| {
+        let mut nftables = Nftables::open().unwrap();
+        let mut bad_table = sample_table();
+        // A rule needs this set, and the other one is created before that shows.
+        bad_table.port_sets.remove(0);
+        assert!(nftables.replace(&bad_table).is_err());
+        assert_eq!(nft("list ruleset"), "");
+        nftables.replace(&sample_table()).unwrap();
+        let listing = nft("--handle list ruleset");
+        assert!(nftables.replace(&bad_table).is_err());
+        assert_eq!(nft("--handle list ruleset"), listing);
+    });
+}
+
+#[test]
+fn a_replacement_undoes_other_programs_changes() {
+    crate::require_root!();
+    TempNetns::create().run(|| {
+        let mut nftables = Nftables::open().unwrap();
+        // The order of the chains depends on when each was created.
+        let lines = || {
+            let mut lines = Vec::from_iter(nft("list ruleset").lines().map(str::to_owned));
+            lines.sort();
+            lines
+        };
+        nftables.replace(&sample_table()).unwrap();
+        let expected = lines();
+        for change in [
+            "flush table inet own",
+            "add table inet own { flags dormant; }",
+            "add element inet own ports { 443 }",
+            "add chain inet own through { policy drop; }",
+            "add chain inet own extra { type filter hook input priority 0; policy drop; }",
+            "add rule inet own through udp dport { 1, 3 } jump { counter; }",
+            "add chain inet own target; \
+             add map inet own verdicts { type mark : verdict; elements = { 1 : jump target }; }",
+            "flush chain inet own pre; delete chain inet own pre; \
+             add chain inet own pre { type filter hook prerouting priority 5; }",
+            // What an interrupted replacement leaves.
+            "add set inet own ports-new { type mark; }; add rule inet own pre meta mark @ports-new",
+        ] {
+            nft(change);
+            assert_ne!(lines(), expected, "{change}");
+            nftables.replace(&sample_table()).unwrap();
+            assert_eq!(lines(), expected, "{change}");
+        }
+    });
+}
+
+#[test]
+fn no_packet_passes_a_drop_rule_while_its_table_is_replaced() {
+    const REPLACEMENTS: usize = 100;
+    crate::require_root!();
+    let namespace = TempNetns::create();
+    namespace.ip("link set lo up");
+    namespace.run(|| {
+        let server = UdpSocket::bind("127.0.0.1:7002").unwrap();
+        let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let conditions = [Match::Protocol(17), Match::DestinationPortIn("ports".into())];
+        let mut table = sample_table();
+        table.port_sets[0].1 = vec![7000..=7005];
+        table.chains = vec![Chain {
+            name: "input",
+            kind: ChainKind::Filter,
+            hook: Hook::Input,
+            priority: 0,
+            rules: vec![Rule::new(conditions, Action::Drop)],
+        }];
+        let mut nftables = Nftables::open().unwrap();
+        nftables.replace(&table).unwrap();
+        thread::scope(|scope| {
+            let writer =
+                scope.spawn(|| (0..REPLACEMENTS).try_for_each(|_| nftables.replace(&table)));
+            while !writer.is_finished() {
+                client.send_to(b"early", "127.0.0.1:7002").unwrap();
+            }
+            writer.join().unwrap().unwrap();
+        });
+        server.set_nonblocking(true).unwrap();
+        let received = server.recv(&mut [0; 8]);
+        assert_eq!(received.map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+        // Only the rule has stopped them.
+        nftables.remove("own").unwrap();
+        client.send_to(b"late", "127.0.0.1:7002").unwrap();
+        crate::testing::wait_until("a datagram arrives", || server.recv(&mut [0; 8]).is_ok());
     });
 }
