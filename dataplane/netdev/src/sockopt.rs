@@ -133,6 +133,12 @@ pub(crate) fn set_strict_check(socket: impl AsFd, is_on: bool) -> Result<(), Err
     unsafe { set(socket, libc::SOL_NETLINK, libc::NETLINK_GET_STRICT_CHK, &c_int::from(is_on)) }
 }
 
+/// Makes a netlink socket drop the messages that exceed its buffer without reporting `ENOBUFS`.
+pub(crate) fn ignore_overruns(socket: impl AsFd) -> Result<(), Errno> {
+    // SAFETY: the option is a plain integer.
+    unsafe { set(socket, libc::SOL_NETLINK, libc::NETLINK_NO_ENOBUFS, &c_int::from(true)) }
+}
+
 /// The level of raw sockets' options (`linux/socket.h`).
 const SOL_RAW: c_int = 255;
 /// The options that filter message types (`linux/icmp.h`, `linux/icmpv6.h`).

@@ -10,11 +10,12 @@ mod table;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use rustix::io::Errno;
+use rustix::net::RecvFlags;
 
 pub use super::netfilter::Attributes;
 use super::netfilter::{ANY_FAMILY, ARP, INET, Message, text};
 use super::{Context, Error, Netlink, ignore_errnos};
-use crate::sockopt::set_send_buffer;
+use crate::sockopt::{ignore_overruns, set_send_buffer};
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
 pub use rule::{Action, Key, Mark, Match, Rule, state, status};
 pub use set::Set;
@@ -42,7 +43,10 @@ pub struct Nftables {
 impl Nftables {
     /// Connects in the calling thread's namespace.
     pub fn open() -> Result<Self, Error> {
-        Netlink::open_netfilter().map(|netlink| Self { netlink, commits: 0 })
+        let netlink = Netlink::open_netfilter()?;
+        // A rejected transaction can have an error for each message, and the first is the cause.
+        ignore_overruns(&netlink.socket).map_err(|errno| Error::Open(errno.into()))?;
+        Ok(Self { netlink, commits: 0 })
     }
 
     /// The number of transactions that this connection has committed. Each has raised the
@@ -122,9 +126,15 @@ impl Nftables {
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it
         // fails, the send reports the error.
         let _ = set_send_buffer(&self.netlink.socket, batch.len() + 4096);
-        self.netlink.send_and_receive::<Message>(context, &batch, &mut |_| true)?;
+        let result = self.netlink.send_and_receive::<Message>(context, &batch, &mut |_| true);
+        result.inspect_err(|_| self.discard_responses())?;
         self.commits = self.commits.wrapping_add(1);
         Ok(())
+    }
+
+    /// Empties the receive buffer, so that the next response has room.
+    fn discard_responses(&self) {
+        while rustix::net::recv(&self.netlink.socket, &mut [0; 1], RecvFlags::DONTWAIT).is_ok() {}
     }
 }
 

@@ -96,9 +96,12 @@ fn a_rejected_table_leaves_nothing_behind() {
     TempNetns::create().run(|| {
         let mut nftables = Nftables::open().unwrap();
         let mut bad_table = sample_table();
-        // A rule needs this set, and the other one is created before that shows.
+        // Rules need this set. The other set is created before the kernel rejects them.
         bad_table.port_sets.remove(0);
-        assert!(nftables.replace(&bad_table).is_err());
+        // The errors for this many rules overflow the socket's receive buffer.
+        bad_table.chains[0].rules = vec![bad_table.chains[0].rules[1].clone(); 2000];
+        let error = nftables.replace(&bad_table).unwrap_err();
+        assert!(error.has_errno(Errno::NOENT), "{error}");
         assert_eq!(nft("list ruleset"), "");
         nftables.replace(&sample_table()).unwrap();
         let listing = nft("--handle list ruleset");
