@@ -6,7 +6,7 @@ use netlink_packet_core::NLM_F_DUMP;
 
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
 use super::super::{Context, Error};
-use super::table::Attachment;
+use super::table::HookSpec;
 use super::{NFT_SUBSYS, Nftables};
 
 const GET_CHAIN: u16 = NFT_SUBSYS << 8 | 4;
@@ -64,8 +64,8 @@ pub struct Expression {
 /// The chains and sets of one table, by name. Anonymous ones are left out: they are deleted with
 /// their rule.
 pub(super) struct Contents {
-    /// The attachment is `None` for a regular chain.
-    pub(super) chains: BTreeMap<String, Option<Attachment>>,
+    /// A regular chain has no hook.
+    pub(super) chains: BTreeMap<String, Option<HookSpec>>,
     pub(super) sets: BTreeSet<String>,
 }
 
@@ -85,10 +85,9 @@ impl Nftables {
     /// The chains of all tables.
     pub fn chains(&mut self) -> Result<Vec<ListedChain>, Error> {
         self.dump_objects(&Message::new(GET_CHAIN, ANY_FAMILY, vec![]), |family, chain| {
-            let hook = chain.nested(4);
             Some(ListedChain {
                 id: ChainId { family, table: chain.text(1)?, name: chain.text(3)? },
-                hook: hook.number(1).zip(hook.number(2).map(u32::cast_signed)),
+                hook: parse_hook_spec(chain).map(|spec| (spec.hook, spec.priority)),
                 drops: chain.number(5) == Some(0),
             })
         })
@@ -136,7 +135,7 @@ impl Nftables {
         let chains = self.dump_objects(&Message::new(GET_CHAIN, family, vec![]), |_, chain| {
             let is_named = chain.number(10).unwrap_or(0) & NFT_CHAIN_BINDING == 0;
             let name = chain.text(3).filter(|_| is_named && is_in_table(chain))?;
-            Some((name, parse_attachment(chain)))
+            Some((name, parse_hook_spec(chain)))
         })?;
         let sets = self.dump_objects(&Message::new(GET_SET, family, vec![]), |_, set| {
             let is_named = set.number(3).unwrap_or(0) & NFT_SET_ANONYMOUS == 0;
@@ -156,10 +155,10 @@ impl Nftables {
     }
 }
 
-fn parse_attachment(chain: Attributes<'_>) -> Option<Attachment> {
+fn parse_hook_spec(chain: Attributes<'_>) -> Option<HookSpec> {
     let hook = chain.nested(4);
     let priority = hook.number(2)?.cast_signed();
-    Some(Attachment { kind: chain.text(7)?, hook: hook.number(1)?, priority })
+    Some(HookSpec { kind: chain.text(7)?, hook: hook.number(1)?, priority })
 }
 
 fn parse_expression(bytes: &[u8]) -> Option<Expression> {

@@ -11,6 +11,9 @@
 //! Therefore base chains are kept, and rules change in a transaction of their own: after the one
 //! that creates their sets, and before the one that deletes the previous sets. Sets cannot be
 //! renamed, so the new rules are first installed with copies that have other names.
+//!
+//! No RCU grace period separates the transactions. A CPU that stalls within the old rules until
+//! their sets are deleted can therefore still miss a map's element.
 
 use rustix::io::Errno;
 
@@ -79,7 +82,7 @@ impl Replacement<'_> {
     /// Commits `deletions` and the sets, whose names get `suffix`, and then the rules. Returns the
     /// messages that delete what the previous rules have left.
     fn install(&mut self, suffix: &str, deletions: Vec<Message>) -> Result<Vec<Message>, Error> {
-        // Without flags, a table that another program has made dormant is active again.
+        // Clearing the flags activates a table that another program has made dormant.
         let mut preparation = vec![self.message(NEW_TABLE, &[u32_attr(2, 0)])];
         preparation.extend(deletions);
         preparation.extend(self.table.set_messages(self.family, self.sets, suffix));
@@ -90,7 +93,7 @@ impl Replacement<'_> {
             return Err(error);
         }
         let chains = self.table.chains.iter();
-        let chains = chains.map(|chain| (chain.name.to_owned(), Some(chain.attachment())));
+        let chains = chains.map(|chain| (chain.name.to_owned(), Some(chain.hook_spec())));
         let current = Contents { chains: chains.collect(), sets: self.set_names(suffix).collect() };
         let previous = std::mem::replace(&mut self.installed, current);
         // Sets come first, because a verdict map can refer to a chain.
@@ -100,13 +103,13 @@ impl Replacement<'_> {
         Ok(sets.chain(chains.map(|name| self.delete_chain(name))).collect())
     }
 
-    /// The messages that replace all rules. A chain is created again only if its attachment
-    /// differs.
+    /// The messages that replace all rules. A chain is created again only if its type, hook or
+    /// priority differs.
     fn rule_messages(&self, set_suffix: &str) -> Vec<Message> {
         let mut messages = vec![self.message(DELETE_RULES, &[])];
         for chain in &self.table.chains {
             let installed = self.installed.chains.get(chain.name);
-            if installed.is_some_and(|attachment| *attachment != Some(chain.attachment())) {
+            if installed.is_some_and(|spec| *spec != Some(chain.hook_spec())) {
                 messages.push(self.delete_chain(chain.name));
             }
         }

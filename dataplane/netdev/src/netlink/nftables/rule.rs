@@ -118,7 +118,7 @@ pub enum Mark {
 
 impl Mark {
     /// Loads the mark into register 1. Its key is 3 both as `NFT_META_MARK` and as `NFT_CT_MARK`.
-    fn load(self) -> Expression {
+    fn load(self) -> Expr {
         match self {
             Self::Packet => load_meta(REG_1, 3),
             Self::Connection => numeric_expr("ct", &[(1, REG_1), (2, 3)]),
@@ -126,7 +126,7 @@ impl Mark {
     }
 
     /// Stores register 1 as the mark.
-    fn store(self) -> Expression {
+    fn store(self) -> Expr {
         match self {
             Self::Packet => numeric_expr("meta", &[(2, 3), (3, REG_1)]),
             Self::Connection => numeric_expr("ct", &[(2, 3), (4, REG_1)]),
@@ -137,12 +137,13 @@ impl Mark {
 /// An nftables rule: match conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    conditions: Vec<Expression>,
-    action: Vec<Expression>,
+    conditions: Vec<Expr>,
+    action: Vec<Expr>,
 }
 
+/// One expression of a rule that is to be installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Expression {
+struct Expr {
     kind: &'static str,
     /// The set that it uses. It is not yet encoded, because a replacement stages sets under other
     /// names.
@@ -304,7 +305,7 @@ impl Rule {
     }
 }
 
-impl Expression {
+impl Expr {
     fn using(self, set: &str) -> Self {
         Self { set: Some(set.to_owned()), ..self }
     }
@@ -318,7 +319,7 @@ impl Expression {
 }
 
 impl Match {
-    fn encode(&self, must_match: bool) -> Vec<Expression> {
+    fn encode(&self, must_match: bool) -> Vec<Expr> {
         let match_meta =
             |key, value: &[u8]| vec![load_meta(REG_1, key), cmp_expr(value, must_match)];
         let load_ct = |key| numeric_expr("ct", &[(1, REG_1), (2, key)]);
@@ -354,7 +355,7 @@ impl Match {
 }
 
 impl Action {
-    fn encode(&self) -> Vec<Expression> {
+    fn encode(&self) -> Vec<Expr> {
         const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
         let load_immediate = |register, value: &[u8]| {
             expression("immediate", &[u32_attr(1, register), data_attribute(2, value)])
@@ -394,7 +395,7 @@ impl Action {
 
 /// The expressions that match an IP address against a prefix. `offsets` locates the address in the
 /// IPv4 and the IPv6 header.
-fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Expression> {
+fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Expr> {
     let octets = octets(address);
     let netmask =
         u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
@@ -406,55 +407,55 @@ fn match_prefix((address, length): Prefix, offsets: [u32; 2], must_match: bool) 
     expressions
 }
 
-fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Expression> {
+fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Expr> {
     let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
     [Match::IsIpv4(is_v4).encode(true), vec![load_payload(NETWORK_HEADER, offset, size)]].concat()
 }
 
-fn load_payload(base: u32, offset: u32, length: u32) -> Expression {
+fn load_payload(base: u32, offset: u32, length: u32) -> Expr {
     numeric_expr("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
 }
 
-fn load_meta(register: u32, key: u32) -> Expression {
+fn load_meta(register: u32, key: u32) -> Expr {
     numeric_expr("meta", &[(1, register), (2, key)])
 }
 
 /// Encodes a `lookup` expression that searches a set for the value in register 1. `extra` is one
 /// more attribute: the register that receives a map's result, or the flag that negates the match.
-fn set_lookup(set: &str, extra: Vec<u8>) -> Expression {
+fn set_lookup(set: &str, extra: Vec<u8>) -> Expr {
     expression("lookup", &[u32_attr(2, REG_1), extra]).using(set)
 }
 
 /// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
-fn numeric_expr(kind: &'static str, attributes: &[(u16, u32)]) -> Expression {
+fn numeric_expr(kind: &'static str, attributes: &[(u16, u32)]) -> Expr {
     expression(kind, &Vec::from_iter(attributes.iter().map(|&(kind, value)| u32_attr(kind, value))))
 }
 
-fn cmp_expr(value: &[u8], is_equal: bool) -> Expression {
+fn cmp_expr(value: &[u8], is_equal: bool) -> Expr {
     let operator = u32_attr(2, u32::from(!is_equal));
     expression("cmp", &[u32_attr(1, REG_1), operator, data_attribute(3, value)])
 }
 
-fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Expression {
+fn range_expr(range: &RangeInclusive<u16>, is_inside: bool) -> Expr {
     let first = data_attribute(3, &range.start().to_be_bytes());
     let last = data_attribute(4, &range.end().to_be_bytes());
     expression("range", &[u32_attr(1, REG_1), u32_attr(2, u32::from(!is_inside)), first, last])
 }
 
-fn mask_expr(bits: &[u8]) -> Expression {
+fn mask_expr(bits: &[u8]) -> Expr {
     bitwise_expr(bits, &vec![0; bits.len()])
 }
 
 /// Replaces register 1 with `(register & and) ^ xor`.
-fn bitwise_expr(and: &[u8], xor: &[u8]) -> Expression {
+fn bitwise_expr(and: &[u8], xor: &[u8]) -> Expr {
     let length = u32_attr(3, u32::try_from(and.len()).unwrap_or_default());
     let and = data_attribute(4, and);
     let xor = data_attribute(5, xor);
     expression("bitwise", &[u32_attr(1, REG_1), u32_attr(2, REG_1), length, and, xor])
 }
 
-fn expression(kind: &'static str, attributes: &[Vec<u8>]) -> Expression {
-    Expression { kind, set: None, attributes: attributes.concat() }
+fn expression(kind: &'static str, attributes: &[Vec<u8>]) -> Expr {
+    Expr { kind, set: None, attributes: attributes.concat() }
 }
 
 fn data_attribute(kind: u16, value: &[u8]) -> Vec<u8> {

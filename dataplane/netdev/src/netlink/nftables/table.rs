@@ -41,7 +41,7 @@ pub struct Chain {
 
 /// The properties of a base chain that cannot be changed once it exists.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Attachment {
+pub(super) struct HookSpec {
     pub(super) kind: String,
     pub(super) hook: u32,
     pub(super) priority: i32,
@@ -114,7 +114,7 @@ impl Table {
     pub(super) fn chain_messages(&self, family: u8, set_suffix: &str) -> Vec<Message> {
         let mut messages = Vec::new();
         for chain in &self.chains {
-            let Attachment { kind, hook, priority } = chain.attachment();
+            let HookSpec { kind, hook, priority } = chain.hook_spec();
             let hook = nested(4, &[u32_attr(1, hook), u32_attr(2, priority.cast_unsigned())]);
             let attributes = [text(3, chain.name), hook, u32_attr(5, NF_ACCEPT), text(7, &kind)];
             messages.push(self.message(family, NEW_CHAIN, &attributes));
@@ -128,12 +128,12 @@ impl Table {
 }
 
 impl Chain {
-    pub(super) fn attachment(&self) -> Attachment {
+    pub(super) fn hook_spec(&self) -> HookSpec {
         let kind = match (self.kind, self.hook) {
             (ChainKind::Nat, _) => "nat",
             (ChainKind::Filter, Hook::Output) => "route",
             (ChainKind::Filter, _) => "filter",
         };
-        Attachment { kind: kind.to_owned(), hook: self.hook as u32, priority: self.priority }
+        HookSpec { kind: kind.to_owned(), hook: self.hook as u32, priority: self.priority }
     }
 }
