@@ -1,8 +1,9 @@
 //! Addresses and routes of a namespace's devices.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
 };
@@ -19,6 +20,11 @@ pub type Prefix = (IpAddr, u8);
 
 /// The mark of the addresses that heddle gives to endpoints (`IFA_PROTO`, Linux 5.18).
 const HEDDLE_PROTOCOL: AddressProtocol = AddressProtocol::Other(104);
+
+/// How long to wait for a new IPv6 address to become usable. That takes microseconds, or tens of
+/// milliseconds while many devices of the machine change.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 impl Netlink {
     /// The addresses of a device, each with whether it has the mark of
@@ -68,11 +74,11 @@ impl Netlink {
         self.dump(context, &RouteNetlinkMessage::GetAddress(AddressMessage::default()))
     }
 
-    /// Adds an address to a device, unless it is already there. An IPv6 address is usable at once:
-    /// duplicate address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
+    /// Adds an address to a device, unless it is already there. An IPv6 address is usable on
+    /// return: duplicate address detection (RFC 4862, 5.4) is off, since heddle allocates the
+    /// addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::NewAddress(address_message(index, address));
-        self.add_if_missing("add an address to", index, request)
+        self.install_address(address.0, address_message(index, address))
     }
 
     /// Like [`Netlink::add_address`], with the broadcast address of an IPv4 subnet that has one. A
@@ -84,7 +90,7 @@ impl Netlink {
             let broadcast = Ipv4Addr::from_bits(ip.to_bits() | u32::MAX >> length);
             message.attributes.push(AddressAttribute::Broadcast(broadcast));
         }
-        self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
+        self.install_address(address.0, message)
     }
 
     /// Replaces a device's IPv6 link-local addresses, if it has any, by the one of its new MAC
@@ -107,7 +113,31 @@ impl Netlink {
         let mut message = address_message(index, address);
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         message.attributes.push(AddressAttribute::Flags(flags));
-        self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
+        self.install_address(address.0, message)
+    }
+
+    fn install_address(&mut self, address: IpAddr, message: AddressMessage) -> Result<(), Error> {
+        let index = message.header.index;
+        let request = RouteNetlinkMessage::NewAddress(message);
+        match self.modify_device("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL) {
+            Err(error) if error.has_errno(Errno::EXIST) => Ok(()),
+            Ok(()) if address.is_ipv6() => self.wait_for_activation(index, address),
+            result => result,
+        }
+    }
+
+    /// Waits until the kernel accepts packets for a new IPv6 address. Even without duplicate
+    /// address detection, a work queue joins the solicited-node group and then adds the local route
+    /// (`addrconf_dad_begin`, `net/ipv6/addrconf.c`). A neighbour solicitation that arrives earlier
+    /// is repeated only after a second.
+    ///
+    /// A timeout is not an error, because a policy rule can hide the local route.
+    fn wait_for_activation(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
+        let deadline = Instant::now() + ACTIVATION_TIMEOUT;
+        while !self.has_local_route(index, address)? && Instant::now() < deadline {
+            std::thread::sleep(ACTIVATION_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Removes an address from a device. A missing address is not an error.
@@ -248,6 +278,30 @@ mod tests {
             nl.remove_address(index, (ipv4, 24)).unwrap();
             nl.remove_address(index, (ipv4, 24)).unwrap();
             assert!(UdpSocket::bind((ipv4, 0)).is_err());
+        });
+    }
+
+    #[test]
+    fn added_ipv6_address_has_its_local_route_and_its_multicast_group() {
+        crate::require_root!();
+        let read = |file| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
+        TempNetns::create().with_netlink(|nl| {
+            nl.add_veth("a0", "b0", 1, None).unwrap();
+            let [first, second] = ["a0", "b0"].map(|name| nl.expect_link(name).index);
+            let mut number = 0;
+            // The device is down, then up without a carrier, then running.
+            for next_device in [first, second, second] {
+                for prefix in ["2001:db8", "fe80"].repeat(20) {
+                    number += 1;
+                    let address = parse_ip(&format!("{prefix}::67:{number:x}"));
+                    nl.add_address(first, (address, 64)).unwrap();
+                    assert!(nl.has_local_route(first, address).unwrap(), "{address}");
+                    assert!(!nl.has_local_route(second, address).unwrap(), "{address}");
+                    assert!(read("ipv6_route").contains(&format!("0067{number:04x} 80 ")));
+                    assert!(read("igmp6").contains(&format!("0001ff67{number:04x}")));
+                }
+                nl.set_up(next_device).unwrap();
+            }
         });
     }
 

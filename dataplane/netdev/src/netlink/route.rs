@@ -142,10 +142,26 @@ impl Netlink {
         from: Option<IpAddr>,
     ) -> Result<Result<Route, NoRoute>, Error> {
         let context = Context { operation: "look up the route to", device: &to.to_string() };
-        match self.query(context, lookup_request(to, from)) {
+        match self.query(context, RouteNetlinkMessage::GetRoute(lookup_request(to, from))) {
             Ok(Some(RouteNetlinkMessage::NewRoute(message))) => self.resolve_route(message),
             Ok(_) => Err(context.decode_error("the reply contains no route")),
             Err(error) => no_route_reason(&error).map(Err).ok_or(error),
+        }
+    }
+
+    /// Whether the kernel delivers packets for an address of the device locally. The device selects
+    /// the link of a link-local address, and the table of a VRF.
+    pub(super) fn has_local_route(&mut self, index: u32, address: IpAddr) -> Result<bool, Error> {
+        let context = Context { operation: "look up the route to", device: &address.to_string() };
+        let mut request = lookup_request(address, None);
+        request.attributes.push(RouteAttribute::Oif(index));
+        match self.query(context, RouteNetlinkMessage::GetRoute(request)) {
+            Ok(Some(RouteNetlinkMessage::NewRoute(route))) => {
+                Ok(route.header.kind == RouteType::Local)
+            }
+            Ok(_) => Err(context.decode_error("the reply contains no route")),
+            Err(error) if no_route_reason(&error).is_some() => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -200,7 +216,7 @@ fn route_rank(route: &RouteMessage) -> Option<(usize, u32)> {
     Some((position, metric))
 }
 
-fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
+fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteMessage {
     let host_length = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
     let mut message = RouteMessage::default();
     message.header.address_family = address_family(to);
@@ -211,7 +227,7 @@ fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
         message.header.source_prefix_length = host_length(from);
         message.attributes.push(RouteAttribute::Source(from.into()));
     }
-    RouteNetlinkMessage::GetRoute(message)
+    message
 }
 
 /// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
