@@ -150,6 +150,21 @@ pub trait Namespace {
         addresses
     }
 
+    /// Waits until the kernel accepts packets for the IPv6 addresses that `ip` has added with
+    /// `nodad`. Their local routes are added after the command returns.
+    #[track_caller]
+    fn wait_for_nodad_addresses(&self) {
+        wait_until("the IPv6 addresses have local routes", || {
+            let routes = self.exec("ip -6 route show table local");
+            self.exec("ip -6 -oneline address show nodad").lines().all(|line| {
+                let mut words = line.split_whitespace();
+                let device = words.nth(1).unwrap();
+                let (address, _) = words.nth(1).unwrap().split_once('/').unwrap();
+                routes.contains(&format!("local {address} dev {device} "))
+            })
+        });
+    }
+
     /// Sets a device's MTU, and sets the device up.
     fn set_up_with_mtu(&self, device: &str, mtu: u32) {
         self.change_link(device, |netlink, index| netlink.set_mtu(index, mtu));

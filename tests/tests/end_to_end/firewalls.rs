@@ -20,6 +20,7 @@ fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&
              ip address add {v6}{number}/64 dev {device} nodad"
         );
         netns.sh(&format!("echo 0 >/proc/sys/net/ipv6/conf/{device}/accept_dad; {script}"));
+        netns.wait_for_nodad_addresses();
     }
 }
 

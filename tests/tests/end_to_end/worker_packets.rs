@@ -235,6 +235,7 @@ fn start(plan: Plan) -> Testbed<Overlay> {
         testbed.host(host).sh(&format!(
             "sysctl -w net.ipv6.conf.{DEVICE}.disable_ipv6=0 && ip address add {v6}/64 dev {DEVICE} nodad"
         ));
+        testbed.host(host).wait_for_nodad_addresses();
     }
     serve(testbed.host(OUTSIDE_HOST), ECHO_PORT, 0);
     for place in [Place::Local, Place::Remote] {

@@ -117,6 +117,7 @@ fn connect_client(host: &Container, client: &Container) {
              ip address add {ipv6}/64 dev {device} nodad
              ip address add fe80::{id}/64 dev {device} nodad"
         ));
+        side.wait_for_nodad_addresses();
     }
 }
 
@@ -202,6 +203,7 @@ fn a_link_local_client_is_an_endpoint_only_on_its_link() {
     // While that address is tentative, the kernel would choose the global one as the source.
     b.exec(&format!("ip -6 address flush dev {DEVICE} scope link"));
     b.exec(&format!("ip address add {address}/64 dev {DEVICE} nodad"));
+    b.wait_for_nodad_addresses();
     let gateway = Plan::address_of(1, 1, V6);
     let device = testbed.host().exec(&format!("ip -brief address show to {gateway}"));
     let gateway_mac = testbed.host().link(device.split(' ').next().unwrap()).unwrap().mac;
@@ -212,6 +214,7 @@ fn a_link_local_client_is_an_endpoint_only_on_its_link() {
 
     client.exec(&format!("ip address del fe80::2/64 dev {DEVICE}"));
     client.exec(&format!("ip address add {address}/64 dev {DEVICE} nodad"));
+    client.wait_for_nodad_addresses();
     let flows = Flows::open(&client, server);
     let source = SocketAddr::new(ip("fe80::"), flows.stream.local_addr().unwrap().port());
     wait_for_entry(&testbed, "tcp", source, Denied, "@private");

@@ -93,6 +93,7 @@ fn guest_gets_only_unused_addresses_of_the_advertised_prefix() {
     add_addresses(&hosts.lan, "br0", &[ip(of_lan), ip("2001:db8:2::1")]);
     for address in [of_lan, foreign, SECOND, unused] {
         guest.exec(&format!("ip address add {address}/64 dev eth0 nodad"));
+        guest.wait_for_nodad_addresses();
         assert!(!is_answered(&guest, address) || address == unused, "{address}");
     }
     wait_until("an address is learned from its use", || is_answered(&guest, unused));
@@ -116,7 +117,8 @@ fn private_link_local_address_resolves_neighbours_without_learning() {
         hosts.create_port(0, number, &format!("--network vms --address fd00:9::{number}"));
         hosts.boot(0, number)
     });
-    guest.sh("ip -6 address flush dev eth0; ip address add fe80::67/64 dev eth0 nodad; \
-         ip route add fd00:9::/64 dev eth0; ping -c1 -W1 fd00:9::12 || true");
+    guest.sh("ip -6 address flush dev eth0; ip address add fe80::67/64 dev eth0 nodad");
+    guest.wait_for_nodad_addresses();
+    guest.sh("ip route add fd00:9::/64 dev eth0; ping -c1 -W1 fd00:9::12 || true");
     assert_contains(&guest.exec("ip neighbour show fd00:9::12"), &mac(12).to_string());
 }

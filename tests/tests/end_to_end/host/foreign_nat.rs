@@ -12,6 +12,7 @@ fn an_administrators_snat_rule_takes_precedence_over_masquerading() {
          ip6tables -w -t nat -A POSTROUTING -s fd00:200:1::/64 -o wan -j SNAT --to-source {ipv6}"
     );
     setup.run("host", &script);
+    setup.netns("host").wait_for_nodad_addresses();
     setup.check(&[probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)), egress("c")]);
 }
 

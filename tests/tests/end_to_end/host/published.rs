@@ -274,6 +274,7 @@ fn add_second_addresses(setup: &HostSetup) {
     let script =
         format!("ip address add {ipv4}/24 dev wan; ip address add {ipv6}/64 dev wan nodad");
     setup.run("host", &script);
+    setup.netns("host").wait_for_nodad_addresses();
 }
 
 /// Adds four links (numbers 2 to 5) between the host and the external host. The host's ends are a

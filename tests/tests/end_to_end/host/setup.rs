@@ -227,6 +227,7 @@ impl HostSetup {
              ip address add fe80::{last_octet}/64 dev {device} nodad"
         );
         self.run(namespace, &script);
+        self.netns(namespace).wait_for_nodad_addresses();
     }
 
     pub(super) fn add_default_routes(&self, namespace: &str, [ipv4, ipv6]: Addresses) {

@@ -58,6 +58,15 @@ impl Topology {
         }
         let link_states = || lab.transit.ip("-brief link show type veth");
         wait_until("both links have a carrier", || link_states().matches(" UP ").count() == 2);
+        // The kernel adds an IPv6 address's local route after `ip` has returned.
+        let mut ends = vec![(&lab.host, lab.local_address()), (&lab.peer, lab.peer_address())];
+        if is_routed {
+            ends.extend([1, 2].map(|side| (&lab.transit, lab.address(side, 254))));
+        }
+        for (end, address) in ends {
+            let is_local = || end.ip("route show table all").contains(&format!("local {address} "));
+            wait_until("the address has its local route", is_local);
+        }
         lab
     }
 
