@@ -82,22 +82,27 @@ pub fn add_port_veth(host: &Container, port: &str, container: &Container, addres
     const ALLOCATED_QUEUES: u32 = 3;
     const ACTIVE_QUEUES: ethtool::Queues = ethtool::Queues { receive: 1, send: 1 };
     let name = host_veth_name(port);
+    // The device gets its name last, because a running heddle then opens it, and the kernel refuses
+    // to disable a queue that has an AF_XDP socket.
+    let temporary_name = format!("new-{port}");
     let create_veth = |netlink: &mut Netlink| {
         // A veth of this name may remain from a deleted namespace, because the kernel removes it
         // only after a delay.
         if let Some(previous) = netlink.link(&name)? {
             netlink.delete(previous.index)?;
         }
-        netlink.add_veth(&name, DEVICE, ALLOCATED_QUEUES, Some(container.netns()))
+        netlink.add_veth(&temporary_name, DEVICE, ALLOCATED_QUEUES, Some(container.netns()))
     };
     host.netlink(create_veth).unwrap();
-    host.set_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
+    host.set_sysctl(&format!("ipv6/conf/{temporary_name}/disable_ipv6"), "1");
     container.change_link(DEVICE, |netlink, index| netlink.set_mac(index, container_mac(port)));
-    for (namespace, device) in [(host, &*name), (container, DEVICE)] {
-        namespace.change_link(device, |netlink, index| {
-            ethtool::set_queues(device, ACTIVE_QUEUES).unwrap();
-            netlink.set_up(index)
-        });
+    for (namespace, device) in [(host, &*temporary_name), (container, DEVICE)] {
+        namespace.inside(|| ethtool::set_queues(device, ACTIVE_QUEUES));
     }
+    host.change_link(&temporary_name, |netlink, index| {
+        netlink.rename(index, &name)?;
+        netlink.set_up(index)
+    });
+    container.change_link(DEVICE, Netlink::set_up);
     add_addresses(container, DEVICE, addresses);
 }
