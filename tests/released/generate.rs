@@ -58,7 +58,8 @@ fn main() {
     let (token, deadline) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
     let check_deadline =
         |_: &Names| if Instant::now() < deadline { Err(String::new()) } else { Ok(()) };
-    write_names("metrics.txt", &pair.metrics_in_use(&host, &token, check_deadline));
+    let (metrics, _) = pair.metrics_in_use(&host, &token, check_deadline);
+    write_names("metrics.txt", &metrics);
     fs::write("manager-token.txt", token + "\n").unwrap();
 }
 

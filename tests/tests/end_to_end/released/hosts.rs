@@ -150,6 +150,11 @@ impl HostPair {
         self.connect()
     }
 
+    /// The whole log of the first host.
+    pub(crate) fn first_log(&self) -> String {
+        self.testbed.log_of(&self.hosts[0])
+    }
+
     /// Opens another connection from the client to the service `front`.
     pub(crate) fn connect(&self) -> TcpStream {
         open_stream(self.client.netns(), FRONT_SERVICE)
@@ -168,13 +173,14 @@ impl HostPair {
     }
 
     /// Joins a second host with a token and sends traffic, so that the first host has a sample of
-    /// every metric. Returns the first host's metric names as soon as the given check accepts them.
+    /// every metric. Returns the first host's metric names as soon as the given check accepts them,
+    /// and the second host.
     pub(crate) fn metrics_in_use(
         &self,
         first: &Host<'_>,
         token: &str,
         check_names: impl Fn(&Names) -> Result<(), String>,
-    ) -> Names {
+    ) -> (Names, Host<'_>) {
         let second = self.start_second("host-c", "192.0.2.13", &first.cli_binary);
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
@@ -184,7 +190,7 @@ impl HostPair {
             (self.client.netns(), "10.66.0.200:25"), // dropped at a peer, by the ACL of `web`
         ]
         .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
-        retry("the metrics", || {
+        let names = retry("the metrics", || {
             // Sends a malformed IGMP message, so that the drop metric of heddle's host stack has a
             // sample. It has the type of a version 3 report, since unknown types are forwarded.
             self.db.sh(r"printf '\042malformed' | socat -u - IP4-SENDTO:224.0.0.22:2");
@@ -193,7 +199,8 @@ impl HostPair {
             }
             let names = first.metrics();
             check_names(&names).map(|()| names)
-        })
+        });
+        (names, second)
     }
 }
 

@@ -56,17 +56,30 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     let pair = HostPair::new(release);
     let old_contents = unpack(release, "manager", &pair);
     let host = start(release, "manager", &pair);
+    let log = pair.first_log();
+    assert!(!log.contains("ignoring cluster-records.json"), "{log}");
     let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
     let metrics = released_names(release, "metrics.txt");
-    pair.metrics_in_use(&host, token.trim(), |current| check_names(&metrics, current));
+    let (_, _second) =
+        pair.metrics_in_use(&host, token.trim(), |current| check_names(&metrics, current));
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
     host.call_plugin("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
 
     let new_contents = Contents::of(&pair.state_dir());
     new_contents.assert_nothing_renamed(&old_contents);
-    assert_names(&old_contents.keys, &new_contents.keys);
+    // The cached endpoint of the release's second host expires during a slow run. The host that has
+    // joined has one of the same name.
+    let [released, current] = [old_contents, new_contents]
+        .map(|contents| contents.keys.iter().map(|key| without_host_id(key)).collect());
+    assert_names(&released, &current);
+}
+
+/// Removes the ID from the key of a cached endpoint, as in `hosts.remotes.1/client`.
+fn without_host_id(key: &str) -> String {
+    let Some((path, remote)) = key.split_once(".remotes.") else { return key.to_owned() };
+    format!("{path}.remotes.{}", remote.trim_start_matches(|c: char| c.is_ascii_digit()))
 }
 
 /// A manager without a Raft snapshot replays its log and takes a new snapshot, which has the JSON
