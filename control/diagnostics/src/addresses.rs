@@ -58,10 +58,7 @@ fn ip_addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
 pub(crate) fn group_mac(address: IpAddr, is_subnet_broadcast: bool) -> Option<MacAddr> {
     match address {
         IpAddr::V4(v4) if v4.is_broadcast() || is_subnet_broadcast => Some(MacAddr::BROADCAST),
-        IpAddr::V4(v4) if v4.is_multicast() => {
-            let [_, b, c, d] = v4.octets();
-            Some(MacAddr([1, 0, 0x5e, b & 0x7f, c, d]))
-        }
+        IpAddr::V4(v4) if v4.is_multicast() => Some(ipv4::multicast_mac(v4)),
         IpAddr::V6(v6) if v6.is_multicast() => Some(ipv6::multicast_mac(v6)),
         _ => None,
     }

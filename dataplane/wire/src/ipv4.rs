@@ -7,6 +7,7 @@ use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::sum::{self, Sum};
+use crate::ids::MacAddr;
 
 /// Length of the header without options, in bytes.
 pub const HEADER_LEN: usize = size_of::<Header>();
@@ -112,6 +113,13 @@ pub fn fill_checksum(header: &mut [u8]) {
             fixed_part.header_checksum = checksum;
         }
     }
+}
+
+/// The MAC address of a multicast group (RFC 1112, 6.4).
+#[inline]
+pub const fn multicast_mac(group: Ipv4Addr) -> MacAddr {
+    let [_, a, b, c] = group.octets();
+    MacAddr([0x01, 0x00, 0x5e, a & 0x7f, b, c])
 }
 
 #[cfg(test)]

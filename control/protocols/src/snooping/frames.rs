@@ -107,9 +107,7 @@ fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
     };
     let mut header = [header.as_bytes(), &ROUTER_ALERT].concat();
     ipv4::fill_checksum(&mut header);
-    let [_, a, b, c] = group.octets();
-    let mac = MacAddr([0x01, 0x00, 0x5e, a & 0x7f, b, c]);
-    ethernet_frame(mac, ethernet::IPV4, &[&header, message])
+    ethernet_frame(ipv4::multicast_mac(group), ethernet::IPV4, &[&header, message])
 }
 
 pub(crate) fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {

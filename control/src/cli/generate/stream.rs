@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use config::Dscp;
 use dataplane::ids::{MacAddr, Vni};
 use dataplane::wire::vlan::{Marking, Tag, Vid};
-use dataplane::wire::{ethernet, ipv6};
+use dataplane::wire::{ethernet, ipv4, ipv6};
 
 use super::devices::{DeviceArgs, EngineName};
 use crate::cli::Failure;
@@ -314,12 +314,10 @@ fn parse_tag(text: &str) -> Result<Tag, &'static str> {
     Ok(Tag { protocol, ..Tag::new(vid, Marking::NONE) })
 }
 
-/// The MAC address of a multicast group (RFC 1112, 6.4; RFC 2464, 7).
+/// The MAC address of a multicast group; `None` for other addresses.
 fn group_mac(address: IpAddr) -> Option<MacAddr> {
     address.is_multicast().then(|| match address {
-        IpAddr::V4(group) => {
-            MacAddr::from_u64(0x0100_5e00_0000 | u64::from(group.to_bits() & 0x7f_ffff))
-        }
+        IpAddr::V4(group) => ipv4::multicast_mac(group),
         IpAddr::V6(group) => ipv6::multicast_mac(group),
     })
 }
