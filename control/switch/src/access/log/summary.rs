@@ -40,7 +40,7 @@ pub struct SummaryRow {
     pub connections: u64,
     /// The bytes of both directions.
     pub bytes: u64,
-    /// When the first one was logged, in milliseconds since the Unix epoch; 0 before version 0.5.2.
+    /// When the first one was logged, in milliseconds since the Unix epoch; 0 before version 0.6.0.
     #[serde(default)]
     pub first_ms: u64,
     /// When the last one began or had traffic, in milliseconds since the Unix epoch.
