@@ -48,7 +48,7 @@ tests:
             exp_annotations:
               summary: a has no route or next hop to north. Run `heddle show peers`.
 
-  - name: an encrypted static peer stops answering
+  - name: a static peer stops answering
     interval: 1m
     input_series:
       - { series: 'heddle_peer_received_packets_total{instance="a",peer="north"}', values: 0+9x3 27x12 }
@@ -62,6 +62,13 @@ tests:
       - { series: 'heddle_key_agreement_failing{instance="a",peer="idle"}', values: 0x15 }
       - { series: 'heddle_peer_received_packets_total{instance="a",peer="clear"}', values: 9x15 }
       - { series: 'heddle_peer_transmitted_packets_total{instance="a",peer="clear"}', values: 0+9x15 }
+      - { series: 'heddle_peer_answers_probes{instance="a",peer="clear"}', values: 1x15 }
+      - { series: 'heddle_peer_received_packets_total{instance="a",peer="south"}', values: 9x15 }
+      - { series: 'heddle_peer_transmitted_packets_total{instance="a",peer="south"}', values: 0+9x15 }
+      - { series: 'heddle_peer_answers_probes{instance="a",peer="south"}', values: 1x7 0x7 }
+      - { series: 'heddle_peer_received_packets_total{instance="a",peer="no-icmp"}', values: 0+9x15 }
+      - { series: 'heddle_peer_transmitted_packets_total{instance="a",peer="no-icmp"}', values: 0+9x15 }
+      - { series: 'heddle_peer_answers_probes{instance="a",peer="no-icmp"}', values: 0x15 }
       - { series: 'heddle_peer_received_packets_total{instance="b",peer="member"}', values: 9x15 }
       - { series: 'heddle_peer_transmitted_packets_total{instance="b",peer="member"}', values: 0+9x15 }
       - { series: 'heddle_key_agreement_failing{instance="b",peer="member"}', values: 0x15 }
@@ -74,6 +81,9 @@ tests:
           - exp_labels: { severity: critical, instance: a, peer: north }
             exp_annotations:
               summary: a sends to north, and receives nothing. Run `heddle doctor` on both.
+          - exp_labels: { severity: critical, instance: a, peer: south }
+            exp_annotations:
+              summary: a sends to south, and receives nothing. Run `heddle doctor` on both.
 
   - name: the holder of a VIP is lost, and the standby does not take over
     interval: 1m
@@ -91,7 +101,7 @@ tests:
             exp_annotations:
               summary: No host holds 192.0.2.100 in lan. Run `heddle status` on its hosts.
 
-  - name: two hosts hold a VIP, unlike two services of one host
+  - name: two hosts hold a VIP, unlike two services of one host or two hosts behind a router
     interval: 1m
     input_series:
       - { series: 'heddle_service_vip_held{instance="a",network="lan",service="web",vip="192.0.2.100"}', values: 1x5 }
@@ -99,6 +109,10 @@ tests:
       - { series: 'heddle_service_vip_held{instance="a",network="lan",service="web",vip="192.0.2.101"}', values: 1x5 }
       - { series: 'heddle_service_vip_held{instance="a",network="lan",service="secure",vip="192.0.2.101"}', values: 1x5 }
       - { series: 'heddle_service_vip_held{instance="b",network="lan",service="web",vip="192.0.2.101"}', values: 0x5 }
+      - { series: 'heddle_service_vip_routed{instance="a",network="lan",service="web",vip="192.0.2.100"}', values: 0x5 }
+      - { series: 'heddle_service_vip_held{instance="a",network="lan",service="rack",vip="198.51.100.1"}', values: 1x5 }
+      - { series: 'heddle_service_vip_held{instance="b",network="lan",service="rack",vip="198.51.100.1"}', values: 1x5 }
+      - { series: 'heddle_service_vip_routed{instance="a",network="lan",service="rack",vip="198.51.100.1"}', values: 1x5 }
     alert_rule_test:
       - { alertname: HeddleVipHeldTwice, eval_time: 2m, exp_alerts: [] }
       - alertname: HeddleVipHeldTwice
@@ -155,6 +169,22 @@ tests:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations:
               summary: The conntrack table of a is over 90 % full. Raise `host.memory`, or look for a flood.
+
+  - name: open flows fill the ACL table
+    interval: 1m
+    input_series:
+      - { series: 'heddle_acl_flows{instance="a",protocol="tcp",state="open"}', values: 100 950x9 }
+      - { series: 'heddle_acl_flows_limit{instance="a"}', values: 1000x9 }
+      - { series: 'heddle_acl_flows{instance="b",protocol="tcp",state="closing"}', values: 950x9 }
+      - { series: 'heddle_acl_flows_limit{instance="b"}', values: 1000x9 }
+    alert_rule_test:
+      - { alertname: HeddleAclTableNearlyFull, eval_time: 5m, exp_alerts: [] }
+      - alertname: HeddleAclTableNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: The table of ACL flows of a is over 90 % full. Raise `host.memory`, or look for a flood.
 
   - name: conntrack refuses connections now, and not only earlier
     interval: 1m

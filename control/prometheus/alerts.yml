@@ -24,13 +24,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no route or next hop to {{ $labels.peer }}. Run `heddle show peers`."
 
-      # A static peer with negotiated keys answers keepalives. Other peers may have nothing to send,
-      # so the last two lines leave out cleartext tunnels and clusters.
+      # A static peer with negotiated keys answers keepalives. Another peer may have nothing to send,
+      # so it must also miss the path MTU probes. The last line leaves out clusters.
       - alert: HeddlePeerSilent
         expr: |
           rate(heddle_peer_received_packets_total[5m]) == 0
           and rate(heddle_peer_transmitted_packets_total[5m]) > 0
-          and heddle_key_agreement_failing
+          and (heddle_key_agreement_failing or heddle_peer_answers_probes == 0)
           unless ignoring (peer) heddle_cluster_leads
         for: 2m
         labels: { severity: critical }
@@ -45,9 +45,11 @@ groups:
           summary: No host holds {{ $labels.vip }} in {{ $labels.network }}. Run `heddle status` on its hosts.
 
       # Several services of a host can share a VIP, and count as one holder. A VIP with `route_table`
-      # may have several holders: leave it out, as with heddle_service_vip_held{vip!="198.51.100.100"}.
+      # may have several holders.
       - alert: HeddleVipHeldTwice
-        expr: sum by (network, vip) (max without (service) (heddle_service_vip_held)) > 1
+        expr: |
+          sum by (network, vip) (max without (service) (heddle_service_vip_held)) > 1
+          unless on (network, vip) heddle_service_vip_routed == 1
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -81,6 +83,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} drops new connections for lack of conntrack entries. Raise `host.memory`, or look for a flood."
+
+      - alert: HeddleAclTableNearlyFull
+        expr: sum without (protocol, state) (heddle_acl_flows{state!="closing"}) / heddle_acl_flows_limit > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The table of ACL flows of {{ $labels.instance }} is over 90 % full. Raise `host.memory`, or look for a flood.
 
       - alert: HeddleMacTableFull
         expr: sum without (outcome) (rate(heddle_address_learning_total{outcome=~"full|evicted"}[5m])) > 0

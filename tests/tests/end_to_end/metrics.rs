@@ -35,6 +35,24 @@ fn scraped_metrics_agree_with_show_ports() {
 }
 
 #[test]
+fn a_cleartext_peer_that_stops_answering_has_a_metric() {
+    let testbed = Testbed::start(overlay_hosts(&[1, 1]));
+    let pair = testbed.pair(0, 1, V4);
+    let _flow = Paced::start(&pair, Duration::from_millis(50));
+    let wait_for = |value: u8| {
+        let sample = format!("heddle_peer_answers_probes{{peer=\"host-2\"}} {value}");
+        wait_until(&sample, || {
+            scrape(testbed.host(0).netns()).is_some_and(|it| it.contains(&sample))
+        });
+    };
+    wait_for(1);
+    testbed.host(1).drop_packets("input", "meta l4proto { icmp, udp }");
+    wait_for(0);
+    testbed.host(1).stop_dropping();
+    wait_for(1);
+}
+
+#[test]
 fn the_metrics_server_retries_while_its_address_is_in_use() {
     let mut testbed = Testbed::prepare(Plan::pair(""));
     let listener = testbed.host().listen(METRICS_ADDRESS);

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use protocols::pmtu::State;
+
 use super::page::{Label, Page};
-use super::snapshot::MetricsSnapshot;
+use super::snapshot::{EntryCounts, MetricsSnapshot, Vip};
 use crate::show::cluster::View;
 use crate::show::counters::{Counts, PORT_COUNTERS};
 use crate::show::descriptions;
@@ -20,6 +22,8 @@ pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     write_networks(&mut page, snapshot);
     write_peers(&mut page, snapshot);
     write_services(&mut page, snapshot);
+    write_vips(&mut page, snapshot);
+    write_conntrack(&mut page, snapshot);
     write_dns(&mut page, snapshot);
     write_connection_log(&mut page, snapshot);
     write_unenforced_rules(&mut page, snapshot);
@@ -148,6 +152,11 @@ fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("peer_routed", "Whether there is a route to the peer.", routed_samples);
     let mtus = with_labels().map(|(labels, peer)| (labels, peer.mtu));
     page.family("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
+    let answers = with_labels().filter_map(|(labels, peer)| {
+        Some((labels, u8::from(peer.path?.state != State::Unanswered)))
+    });
+    let help = "0 if the peer has answered none of the last path MTU probes, and otherwise 1.";
+    page.family("peer_answers_probes", help, answers);
     let rtts = with_labels().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
     let round_trips = rtts.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
     let help = "The smoothed round-trip time to the peer.";
@@ -221,19 +230,39 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     ] {
         page.family(name, help, totals.iter().map(|(labels, counts)| (labels, counts[index])));
     }
-    let held_vips = snapshot.held_vips.iter().map(|([network, service, vip], is_held)| {
-        ([("network", &**network), ("service", service), ("vip", vip)], u8::from(*is_held))
-    });
-    page.family(
-        "service_vip_held",
-        "Whether this host has the virtual or floating IP address on its LAN, or a route for it.",
-        held_vips,
+}
+
+fn write_vips(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let samples = |value: fn(&Vip) -> bool| {
+        snapshot.vips.iter().map(move |vip| {
+            let labels =
+                [("network", &*vip.network), ("service", &*vip.service), ("vip", &*vip.address)];
+            (labels, u8::from(value(vip)))
+        })
+    };
+    let help =
+        "Whether this host has the virtual or floating IP address on its LAN, or a route for it.";
+    page.family("service_vip_held", help, samples(|vip| vip.is_held));
+    let help = "Whether the VIP is announced by a route, so that several hosts may hold it.";
+    page.family("service_vip_routed", help, samples(|vip| vip.is_routed));
+}
+
+fn entry_samples(counts: &EntryCounts) -> impl Iterator<Item = ([Label<'static>; 2], &usize)> {
+    counts
+        .iter()
+        .map(|(&(protocol, state), count)| ([("protocol", protocol), ("state", state)], count))
+}
+
+fn write_conntrack(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let help = "Tracked flows that access rules have allowed.";
+    page.family("acl_flows", help, entry_samples(&snapshot.acl_flows));
+    page.add_value(
+        "acl_flows_limit",
+        "Capacity of the table of ACL flows.",
+        snapshot.acl_flows_limit,
     );
-    let connections = snapshot.connections.iter();
-    let connections = connections
-        .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
     let help = "Tracked connections to services and external hosts.";
-    page.family("connections", help, connections);
+    page.family("connections", help, entry_samples(&snapshot.connections));
     let help = "Capacity of the connection table.";
     page.add_value("connections_limit", help, snapshot.connections_limit);
     for (name, count) in snapshot.balancing.named_values() {

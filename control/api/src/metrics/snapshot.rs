@@ -9,7 +9,7 @@ use ::cluster::{AdminCommand, AdminReply, Error, Role};
 use base::clock::since_epoch;
 use daemon::Daemon;
 use dataplane::time::Tick;
-use pipelines::tables::conntrack::Table;
+use pipelines::tables::conntrack::{Connection, Phase, Table};
 use switch::Switch;
 use tokio::sync::oneshot;
 
@@ -37,8 +37,7 @@ pub(super) struct MetricsSnapshot {
     pub(super) keys: Vec<keys::Peer>,
     pub(super) services: services::View,
     pub(super) backend_totals: Vec<services::Totals>,
-    /// The network, service and address of each VIP on a LAN, and whether this host has it.
-    pub(super) held_vips: Vec<([String; 3], bool)>,
+    pub(super) vips: Vec<Vip>,
     /// For each kind of object, how many have no series because they exceed `MAX_OBJECTS_PER_KIND`.
     pub(super) omitted_counts: BTreeMap<&'static str, usize>,
     pub(super) mac_learning: Learned,
@@ -47,8 +46,9 @@ pub(super) struct MetricsSnapshot {
     pub(super) multicast_listeners: usize,
     pub(super) balancing: Balanced,
     pub(super) connections_limit: usize,
-    /// Connections, by protocol and state.
-    pub(super) connections: BTreeMap<(&'static str, &'static str), usize>,
+    pub(super) connections: EntryCounts,
+    pub(super) acl_flows_limit: usize,
+    pub(super) acl_flows: EntryCounts,
     pub(super) dns_queries: Questions,
     /// The counts of the connection log, with their network, direction and verdict.
     pub(super) logged_connections: Vec<([String; 3], u64)>,
@@ -61,6 +61,32 @@ pub(super) struct MetricsSnapshot {
     pub(super) cluster: cluster::View,
     /// The usage of the cluster's pools; empty unless this host is a manager.
     pub(super) pool_usage: Vec<Usage>,
+}
+
+/// The entries of a conntrack table, by protocol and state.
+pub(super) type EntryCounts = BTreeMap<(&'static str, &'static str), usize>;
+
+/// A VIP on a LAN, or a floating address.
+#[derive(Debug)]
+pub(super) struct Vip {
+    pub(super) network: String,
+    pub(super) service: String,
+    pub(super) address: String,
+    pub(super) is_held: bool,
+    /// Whether the service has `route_table`.
+    pub(super) is_routed: bool,
+}
+
+impl Vip {
+    fn new(service: &model::objects::Service, address: impl ToString, is_held: bool) -> Self {
+        Self {
+            network: service.spec.network.clone(),
+            service: service.spec.name.clone(),
+            address: address.to_string(),
+            is_held,
+            is_routed: service.spec.route_table.is_some(),
+        }
+    }
 }
 
 /// The metrics of one network. The packet and drop counts are those of heddle's own IP stack at its
@@ -78,8 +104,11 @@ pub(super) struct Network {
 /// The inputs of the metrics that are too slow to read on the control thread. The metrics thread
 /// reads them.
 pub(super) struct DeferredReads {
-    /// The conntrack table and the current time; `None` if the table has never had an entry.
-    connections: Option<(Arc<Table>, Tick)>,
+    /// The NAT table; `None` if it has never had an entry.
+    connections: Option<Arc<Table>>,
+    /// The ACL table; `None` if it has never had an entry.
+    acl_flows: Option<Arc<Table>>,
+    now: Tick,
     pool_usage: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
 }
 
@@ -113,9 +142,13 @@ impl Collector {
         }
         snapshot.cluster = cluster::View::of(daemon);
         let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
-        let has_connections = switch.plane.entries_created()[0] > 0;
-        let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
-        let deferred = DeferredReads { connections: has_connections.then(connections), pool_usage };
+        let [has_connections, has_flows] = switch.plane.entries_created().map(|count| count > 0);
+        let deferred = DeferredReads {
+            connections: has_connections.then(|| Arc::clone(switch.plane.connections())),
+            acl_flows: has_flows.then(|| Arc::clone(switch.plane.flows())),
+            now: switch.plane.now().tick(),
+            pool_usage,
+        };
         snapshot.collect_time = start.elapsed();
         (snapshot, deferred)
     }
@@ -148,18 +181,12 @@ impl MetricsSnapshot {
         self.omitted_counts.insert("services", model.services.len() - listed_services.len());
         self.backend_totals =
             listed_services.iter().flat_map(|it| services::Totals::of(it)).collect();
-        let vips = listed_services.iter().flat_map(|service| held_vips(switch, service));
+        let vips = listed_services.iter().flat_map(|service| lan_vips(switch, service));
         let floating = daemon.floating_reports().into_iter().flat_map(|report| {
             let services = report.services.into_iter().filter_map(|name| model.services.get(&name));
-            services.map(move |service| {
-                let spec = &service.spec;
-                (
-                    [spec.network.clone(), spec.name.clone(), report.address.to_string()],
-                    report.is_held_here,
-                )
-            })
+            services.map(move |service| Vip::new(service, report.address, report.is_held_here))
         });
-        self.held_vips = self.limited_rows("vips", vips.chain(floating), |row| row);
+        self.vips = self.limited_rows("vips", vips.chain(floating), |row| row);
         self.services = services::View::of_services(switch, listed_services.into_iter());
     }
 
@@ -198,6 +225,7 @@ impl MetricsSnapshot {
         self.multicast_listeners = switch.snooper().rows().count();
         self.balancing = counters::sum_balancing(plane.balancing());
         self.connections_limit = plane.connections().capacity();
+        self.acl_flows_limit = plane.flows().capacity();
         self.dns_queries = plane.dns_server().counters().into();
         self.dns_gauges = plane.dns_server().counters().now();
     }
@@ -210,12 +238,12 @@ impl MetricsSnapshot {
     /// Counts the conntrack entries and fetches the pool usage. It runs on the metrics thread,
     /// because both are slow.
     pub(super) async fn read_deferred(&mut self, deferred: DeferredReads) {
-        if let Some((table, now)) = deferred.connections {
-            let entries = table.iter(now).inspect(|(connection, phase)| {
-                let labels = (protocol_label(connection.protocol), state_label(*phase));
-                *self.connections.entry(labels).or_default() += 1;
-            });
-            self.services.count(entries);
+        if let Some(table) = deferred.connections {
+            let entries = table.iter(deferred.now);
+            self.services.count(entries.inspect(|entry| count_entry(&mut self.connections, entry)));
+        }
+        if let Some(table) = deferred.acl_flows {
+            table.iter(deferred.now).for_each(|entry| count_entry(&mut self.acl_flows, &entry));
         }
         if let Some(pools) = deferred.pool_usage
             && let Ok(Ok(Ok(AdminReply::Usage(usage)))) =
@@ -228,7 +256,7 @@ impl MetricsSnapshot {
 }
 
 /// The VIPs of a service on a LAN. One with `route_table` counts as held while it has its route.
-fn held_vips(switch: &Switch, service: &model::objects::Service) -> Vec<([String; 3], bool)> {
+fn lan_vips(switch: &Switch, service: &model::objects::Service) -> Vec<Vip> {
     let model = switch.inventory.objects();
     let spec = &service.spec;
     if model.networks.get(&spec.network).is_none_or(|network| !model.can_have_lan(network)) {
@@ -237,9 +265,11 @@ fn held_vips(switch: &Switch, service: &model::objects::Service) -> Vec<([String
     let has_route =
         |vip: &_| spec.route_table.is_none_or(|table| switch.has_vip_route(table, *vip));
     let held = BTreeSet::from_iter(model.held_vips(service).filter(has_route));
-    let to_row =
-        |vip| ([spec.network.clone(), spec.name.clone(), format!("{vip}")], held.contains(vip));
-    service.vips.iter().map(to_row).collect()
+    service.vips.iter().map(|vip| Vip::new(service, vip, held.contains(vip))).collect()
+}
+
+fn count_entry(counts: &mut EntryCounts, (connection, phase): &(Connection, Phase)) {
+    *counts.entry((protocol_label(connection.protocol), state_label(*phase))).or_default() += 1;
 }
 
 fn network_metrics(

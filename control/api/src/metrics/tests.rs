@@ -114,6 +114,7 @@ fn prometheus_output_is_well_formed_and_has_the_expected_samples() {
     for line in [
         "heddle_port_received_packets_total{port=\"web-1\",network=\"web\"} 257",
         "heddle_port_dropped_packets_total{port=\"web-1\",network=\"web\",reason=\"runt\"} 67",
+        "heddle_peer_answers_probes{peer=\"host-b\"} 1",
         "heddle_peer_round_trip_seconds{peer=\"host-b\"} 0.0015",
         "heddle_service_backend_connections{network=\"web\",service=\"front\",backend=\"web-1\"} 6",
         "heddle_cluster_hosts{role=\"manager\",state=\"alive\"} 1",

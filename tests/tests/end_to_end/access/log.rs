@@ -54,6 +54,7 @@ fn an_observation_counts_the_bytes_of_offloaded_connections() {
         assert!((LENGTH..LENGTH * 5 / 4).contains(&bytes), "{entry:?}");
     }
     assert_eq!(metric(&testbed, "heddle_observed_connections_total", "allowed"), 2);
+    assert_ne!(metric(&testbed, "heddle_acl_flows{", "state=\"open\""), 0);
 
     drop(observer);
     wait_until("new connections bypass the workers again", || {

@@ -256,6 +256,7 @@ fn assert_returns_without_harm(uses_keepalived: bool) {
     preferred.wait_for_ready(0);
     let gauge = |balancer: &Balancer| balancer.metric(&["service_vip_held", "192.0.2.100"]);
     assert_eq!([preferred, other].map(gauge), [0, 1]);
+    assert_eq!(other.metric(&["service_vip_routed", "192.0.2.100"]), 0);
     let held = |balancer: &Balancer| u8::from(balancer.service()["holds_vips"] == true);
     assert_contains(&preferred.client.error_of("service ready web"), "has no link");
 

@@ -94,6 +94,7 @@ fn no_connection_breaks_when_a_balancer_is_killed_upgraded_or_added() {
     let mut streams = rack.open_connections(30);
     for (balancer, _) in [&killed, &upgraded, &third] {
         assert_ne!(balancer.client.rows("connections").len(), 0);
+        assert_eq!(balancer.metric(&["service_vip_routed", VIPS[0]]), 1);
     }
 
     killed.0.kill();
