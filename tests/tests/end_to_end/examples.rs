@@ -102,7 +102,10 @@ fn two_routed_offices_reach_each_other_through_the_server() {
         host.run(&format!("ip address add 192.168.{address}/24 dev eth0"));
     }
     assert_eq!(run_page(&testbed.hosts, &page), [9, 3, 2]);
-    [server, north, south].into_iter().for_each(|host| assert_healthy(host, "site.toml"));
+    for (host, other) in [(server, "10.99.0.2"), (north, "10.99.0.1"), (south, "10.99.0.1")] {
+        wait_until_drops_end(host, || host.run(&format!("busybox ping -c 1 {other}")));
+        assert_healthy(host, "site.toml");
+    }
 }
 
 /// The server's name resolves only after the start, and later to another address.
@@ -140,12 +143,7 @@ fn full_size_packets_pass_the_link_to_an_office_behind_nat() {
     resolve_to("192.0.2.11");
     assert_eq!(run_page(&testbed.hosts, traffic), [3, 2]);
     for host in [server, office] {
-        // The LAN's frames were dropped while the link was down, which `status` reports until
-        // others pass.
-        wait_until("the drops are no longer reported", || {
-            desktop.run("busybox ping -c 1 -s 1472 198.51.100.13");
-            String::from_utf8_lossy(&host.try_run("heddle status").stdout).contains("Nothing needs")
-        });
+        wait_until_drops_end(host, || desktop.run("busybox ping -c 1 -s 1472 198.51.100.13"));
         assert_healthy(host, "site.toml");
         assert!(!host.run("heddle show drops").contains("mtu_exceeded"));
     }
@@ -246,6 +244,14 @@ fn run_page(hosts: &[Machine], page: &str) -> Vec<usize> {
         _ => format!("{line}\n"),
     });
     run_blocks(hosts, &String::from_iter(lines))
+}
+
+/// Frames are dropped until a link is up, which `status` reports until two others have passed.
+fn wait_until_drops_end(host: &Machine, ping: impl Fn() -> String) {
+    wait_until("the drops are no longer reported", || {
+        ping();
+        String::from_utf8_lossy(&host.try_run("heddle status").stdout).contains("Nothing needs")
+    });
 }
 
 /// Asserts that neither `check` nor `status` warns of anything. `file` is relative to the directory
