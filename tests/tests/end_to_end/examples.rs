@@ -246,7 +246,7 @@ fn run_page(hosts: &[Machine], page: &str) -> Vec<usize> {
     run_blocks(hosts, &String::from_iter(lines))
 }
 
-/// Frames are dropped until a link is up, which `status` reports until two others have passed.
+/// Frames are dropped until a link is up. `status` reports the drops until two frames have passed.
 fn wait_until_drops_end(host: &Machine, ping: impl Fn() -> String) {
     wait_until("the drops are no longer reported", || {
         ping();
