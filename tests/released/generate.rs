@@ -8,6 +8,7 @@ mod guest;
 mod hosts;
 #[path = "../tests/end_to_end/released/interface.rs"]
 mod interface;
+mod machines;
 #[path = "../tests/end_to_end/released/release.rs"]
 mod release;
 
@@ -45,6 +46,9 @@ fn main() {
     std::env::set_current_dir(release.fixture(".")).unwrap();
     let faketime_script = faketime_wrapper(&binary);
 
+    if release.fixture("machines.txt").exists() {
+        machines::write_archives(&binary);
+    }
     write_names("commands.txt", &interface::cli_names(&binary));
     write_schemas(&release, &binary);
     write_standalone(&release, &faketime_script);
@@ -109,7 +113,7 @@ fn write_standalone(release: &Release, binary: &Path) {
     host.create_objects();
     sleep(SETTLE_TIME);
     host.stop();
-    write_archive("standalone", &pair);
+    write_archive("standalone", &pair.state_dir());
 }
 
 /// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both
@@ -131,10 +135,10 @@ fn write_manager(release: &Release, binary: &Path) {
     sleep(SETTLE_TIME);
     host.stop();
     founder.stop();
-    write_archive("manager", &pair);
+    write_archive("manager", &pair.state_dir());
 }
 
-fn write_archive(name: &str, pair: &HostPair) {
+fn write_archive(name: &str, directory: &Path) {
     let tar_options =
         ["--sort=name", "--mtime=@0", "--use-compress-program=gzip -9 --no-name", "-cf"];
     stdout_of(
@@ -142,7 +146,7 @@ fn write_archive(name: &str, pair: &HostPair) {
             .args(tar_options)
             .arg(format!("{name}.tar.gz"))
             .arg("-C")
-            .arg(pair.state_dir())
+            .arg(directory)
             .arg("."),
     );
 }

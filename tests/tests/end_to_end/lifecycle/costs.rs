@@ -120,7 +120,7 @@ const TABLE: &[Row] = &[
 ];
 
 const fn row(title: &'static str, events: &'static [Event], costs: [Cost; 8]) -> Row {
-    Row { title, events, versions: &[V0_4, V0_5, Current], is_brief: false, costs }
+    Row { title, events, versions: &[V0_4, V0_5, V0_6, Current], is_brief: false, costs }
 }
 
 impl Row {

@@ -12,6 +12,7 @@ pub(crate) enum Version {
     V0_3,
     V0_4,
     V0_5,
+    V0_6,
     Current,
 }
 

@@ -111,7 +111,7 @@ impl Site {
         // Like an administrator's rules, these name the device that the running version uses.
         let (device, published_port) = match self.host.version {
             Version::V0_1 | Version::V0_2 => ("heddle-out", PUBLISHED_BLOCKED_PORT),
-            Version::V0_3 | Version::V0_4 | Version::V0_5 | Version::Current => {
+            Version::V0_3 | Version::V0_4 | Version::V0_5 | Version::V0_6 | Version::Current => {
                 ("br-hd-web", BLOCKED_PORT)
             }
         };

@@ -50,6 +50,7 @@ fn leave(release: &Release, layout: Layout, event: Event) {
         "4d9e77fa" => Version::V0_3,
         "41a8d0e2" => Version::V0_4,
         "ee3e558c" | "ae153416" => Version::V0_5,
+        "fcd09af1" => Version::V0_6,
         name => panic!("the table of costs has no rows for the release {name}"),
     };
     let events = vec![event, Event::Reload, Event::Upgrade];

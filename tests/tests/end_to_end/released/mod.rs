@@ -2,8 +2,8 @@
 //! load their state. `tests/released/README.md` describes the fixtures.
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is
-/// called with that [`Release`]. The prefixes `before_0_3:` and `before_0_4:` select only the
-/// releases before that version.
+/// called with that [`Release`]. The prefixes `before_0_3:`, `before_0_4:` and `since_0_6:` select
+/// only those releases.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -24,11 +24,15 @@ macro_rules! test_each_release {
         test_each_release!(before_0_3: $($tests)+);
         test_each_release!(@ r4d9e77fa $($tests)+);
     };
+    (since_0_6: $($tests:tt)+) => {
+        test_each_release!(@ rfcd09af1 $($tests)+);
+    };
     ($($tests:tt)+) => {
         test_each_release!(before_0_4: $($tests)+);
         test_each_release!(@ r41a8d0e2 $($tests)+);
         test_each_release!(@ ree3e558c $($tests)+);
         test_each_release!(@ rae153416 $($tests)+);
+        test_each_release!(since_0_6: $($tests)+);
     };
 }
 
@@ -37,6 +41,7 @@ mod guest;
 mod hosts;
 mod interface;
 mod lifecycle;
+mod machines;
 mod mixed;
 mod release;
 mod shared_link;
