@@ -89,7 +89,9 @@ pub fn serve(script: &str) {
             let host = HostId(serial % HOST_COUNT + 1);
             let session = Session { generation: serial, start: BOOT_EPOCH };
             let request = Request { host, session, serial, asks: vec![op] };
-            let reply = state.apply(Command { time, wish: RaftOperation::Serve(request) });
+            let serve =
+                if host == HostId(1) { RaftOperation::Serve } else { RaftOperation::ServeWorker };
+            let reply = state.apply(Command { time, wish: serve(request) });
             assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
         }
         if let Ok(change) = serde_json::from_str(line) {

@@ -1,6 +1,7 @@
 //! The managers' replicated state and the Raft commands that change it. Every manager applies the
 //! same commands in the same order; there is no I/O here.
 
+mod creators;
 pub mod gossip_keys;
 pub mod members;
 pub mod network_members;
@@ -44,6 +45,9 @@ pub struct Command {
 pub enum RaftOperation {
     /// Applies a host's allocation request.
     Serve(Request),
+    /// Like [`Self::Serve`], for a worker: it changes only the networks and services that it has
+    /// created in this way.
+    ServeWorker(Request),
     /// Changes the membership or the cluster's settings.
     Change(Change),
     /// Takes the next step of the gossip key rotation, if one is due.
@@ -175,7 +179,10 @@ impl State {
         let now = self.clock.advance(time);
         self.roster.record_version(version::required_version(&operation));
         match operation {
-            RaftOperation::Serve(request) => self.apply_request(request),
+            RaftOperation::Serve(request) => self.apply_request(request, Self::allocate),
+            RaftOperation::ServeWorker(request) => {
+                self.apply_request(request, Self::allocate_for_worker)
+            }
             RaftOperation::Change(change) => Reply::Changed(self.apply_change(change)),
             #[cfg(feature = "next")]
             RaftOperation::Renew(secret) => {
@@ -235,14 +242,19 @@ impl State {
     fn release_host(&mut self, host: HostId) {
         self.allocations.forget(host, self.clock.now);
         self.presence.forget(host);
-        self.catalog.nodes.remove(&host);
+        self.catalog.forget_host(host);
         self.last_replies.remove(&host);
         // The gossip keys are rotated, because the removed host knows them.
         self.keyring.request_rotation();
     }
 
-    /// Applies a request, unless it is a duplicate or stale.
-    fn apply_request(&mut self, request: Request) -> Reply {
+    /// Applies each operation of a request with `allocate`, unless the request is a duplicate or
+    /// stale.
+    fn apply_request(
+        &mut self,
+        request: Request,
+        allocate: fn(&mut Self, HostId, AllocRequest, &[IpAddr]) -> AllocResult,
+    ) -> Reply {
         let Request { host, session, serial, asks } = request;
         if host == LEADER_PSEUDO_ID
             && let Some(binding @ CatalogChange::BindNode { .. }) =
@@ -272,7 +284,7 @@ impl State {
         }
         self.revision += u64::from(asks.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
-        let apply_op = |op| self.allocate(host, op, &underlay);
+        let apply_op = |op| allocate(self, host, op, &underlay);
         let answers: Vec<_> = asks.into_iter().map(apply_op).collect();
         self.last_replies.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }

@@ -123,6 +123,10 @@ impl Allocations {
         self.networks.iter().map(|(name, network)| network.definition(name))
     }
 
+    pub(crate) fn has_network(&self, name: &str) -> bool {
+        self.networks.contains_key(name)
+    }
+
     /// The names of the networks that have a service with a published port.
     pub fn publishing(&self) -> BTreeSet<String> {
         self.ports.held().map(|(_, publisher)| publisher.network.clone()).collect()

@@ -1,6 +1,7 @@
 //! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
 //! services, the swarm node of each member, and the revisions of updated networks. Protocol 3 added
-//! the cluster's settings, and shortages of addresses, and protocol 5 the settings of floating addresses.
+//! the cluster's settings and shortages of addresses, protocol 5 the settings of floating addresses,
+//! and protocol 6 the workers that have created networks and services.
 //!
 //! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
 //! envelopes, under names that start with `/`. No network has such a name.
@@ -8,7 +9,7 @@
 //! | content | envelope | name |
 //! |---|---|---|
 //! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
-//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME`, `/floating` |
+//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME`, `/floating`, `/creator/NAME` |
 //!
 //! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
 //! with their view. A change has its own [permissions](crate::state::permissions), not those of its
@@ -63,6 +64,9 @@ pub struct ServiceDefinition {
     /// The service's configuration, as JSON with the keys of `[[service]]`. The state machine does
     /// not parse it, so all versions store the same.
     pub body: String,
+    /// The worker that has created the service, and may change it. The managers set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<HostId>,
 }
 
 /// A service or node of a Docker swarm.
@@ -146,11 +150,13 @@ pub enum CatalogEntry {
     Shortage(Shortage, u64),
     /// The settings of floating addresses, if there are any.
     Floating(FloatingSettings),
+    /// The name of a network, and the worker that has created it and may change it.
+    Creator(String, HostId),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
-    services: BTreeMap<String, ServiceDefinition>,
+    pub(crate) services: BTreeMap<String, ServiceDefinition>,
     pub(crate) nodes: BTreeMap<HostId, SwarmObject>,
     /// The revision of each network that has been updated.
     pub(crate) networks: BTreeMap<String, u64>,
@@ -161,6 +167,9 @@ pub(crate) struct Catalog {
     shortages: BTreeMap<String, (Shortage, u64)>,
     #[serde(default, skip_serializing_if = "FloatingSettings::is_empty")]
     floating: FloatingSettings,
+    /// By the network's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) network_creators: BTreeMap<String, HostId>,
 }
 
 impl ServiceDefinition {
@@ -273,6 +282,7 @@ impl CatalogEntry {
             Self::Settings(_) => SETTINGS_NAME.to_owned(),
             Self::Floating(_) => "/floating".to_owned(),
             Self::Shortage(shortage, _) => format!("/shortage/{}", shortage.network),
+            Self::Creator(network, _) => format!("{CREATOR_PREFIX}{network}"),
         };
         NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: to_json(self) }
     }
@@ -280,7 +290,8 @@ impl CatalogEntry {
 
 impl Catalog {
     /// Applies a change, and sets the changed object's revision to `revision`. An error changes
-    /// nothing.
+    /// nothing. An object that another host changes loses its creator, so that no worker undoes a
+    /// manager's change.
     pub(crate) fn apply(
         &mut self,
         caller: HostId,
@@ -295,7 +306,9 @@ impl Catalog {
                 check_revision(old_service.map(|old| old.revision), expected)?;
                 self.check_size_limit(&service)?;
                 allocations.move_service_ports(old_service, Some(&service), now)?;
-                let service = ServiceDefinition { revision, ..service };
+                let creator =
+                    old_service.and_then(|old| old.creator).filter(|host| *host == caller);
+                let service = ServiceDefinition { revision, creator, ..service };
                 self.services.insert(service.name.clone(), service);
             }
             CatalogChange::RemoveService { name, expected } => {
@@ -307,6 +320,9 @@ impl Catalog {
             CatalogChange::UpdateNetwork { name, settings, expected } => {
                 check_revision(self.networks.get(&name).copied(), expected)?;
                 allocations.update_network(&name, settings)?;
+                if self.network_creators.get(&name) != Some(&caller) {
+                    self.network_creators.remove(&name);
+                }
                 self.networks.insert(name, revision);
             }
             CatalogChange::BindNode { host, node } => _ = self.nodes.insert(host, node),
@@ -341,6 +357,7 @@ impl Catalog {
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
                 CatalogEntry::Settings(settings) => self.settings = settings,
                 CatalogEntry::Floating(floating) => self.floating = floating,
+                CatalogEntry::Creator(name, host) => _ = self.network_creators.insert(name, host),
                 CatalogEntry::Shortage(..) => {}
             }
         }
@@ -370,12 +387,22 @@ impl Catalog {
             Some(self.floating.clone()).filter(|it| !it.is_empty()).map(CatalogEntry::Floating);
         let entries =
             services.chain(nodes).chain(networks).chain(settings).chain(shortages).chain(floating);
-        entries.map(|entry| entry.to_pseudo_network())
+        let creators = self.network_creators.iter();
+        let creators = creators.map(|(name, host)| CatalogEntry::Creator(name.clone(), *host));
+        entries.chain(creators).map(|entry| entry.to_pseudo_network())
     }
 
     pub(crate) fn forget_network(&mut self, name: &str) {
         self.networks.remove(name);
         self.shortages.remove(name);
+        self.network_creators.remove(name);
+    }
+
+    /// A removed host's services keep their `creator`, so that they still yield to the managers'.
+    /// No host gets its ID again.
+    pub(crate) fn forget_host(&mut self, host: HostId) {
+        self.nodes.remove(&host);
+        self.network_creators.retain(|_, creator| *creator != host);
     }
 
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
@@ -413,6 +440,7 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 pub(crate) const SERVICE_PREFIX: &str = "/service/";
+pub(crate) const CREATOR_PREFIX: &str = "/creator/";
 pub(crate) const SETTINGS_NAME: &str = "/settings";
 const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.

@@ -369,7 +369,8 @@ impl Manager {
                     );
                 }
                 self.authorize(&request).await?;
-                encode_response(&self.propose(RaftOperation::Serve(request)).await?)
+                let operation = self.machine.state().operation_for(request);
+                encode_response(&self.propose(operation).await?)
             }
             NODE_INFO_PATH => {
                 let member = serde_json::from_slice(body)?;

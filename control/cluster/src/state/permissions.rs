@@ -9,7 +9,8 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::catalog::{
-    CatalogChange, CatalogEntry, ClusterSettings, SERVICE_PREFIX, SETTINGS_NAME, ServiceDefinition,
+    CREATOR_PREFIX, CatalogChange, CatalogEntry, ClusterSettings, SERVICE_PREFIX, SETTINGS_NAME,
+    ServiceDefinition,
 };
 use super::version::has_swarm_keys;
 use super::view::View;
@@ -39,6 +40,18 @@ pub enum Denial {
         "the network `{0}` belongs to a Docker swarm: only the cluster's managers may change it"
     )]
     SwarmNetwork(String),
+    /// The worker is not the recorded creator of the network with this name.
+    #[error(
+        "only managers may change the network `{0}`, because the cluster does not record it as this \
+         worker's: make the change on a manager"
+    )]
+    OthersNetwork(String),
+    /// The worker is not the recorded creator of the service with this name.
+    #[error(
+        "only managers may change the service `{0}`, because the cluster does not record it as this \
+         worker's: make the change on a manager"
+    )]
+    OthersService(String),
     /// The service with this name has or would get a port with `mode = "swarm"`.
     #[error(
         "only managers may change the service `{0}` in the cluster: `mode = \"swarm\"` takes its \
@@ -100,8 +113,8 @@ impl View {
         }
         match change {
             _ if is_manager => Ok(()),
-            Some(change) => self.authorize_worker_change(&change),
-            None => self.authorize_worker_allocation(request),
+            Some(change) => self.authorize_worker_change(host, &change),
+            None => self.authorize_worker_allocation(host, request),
         }
     }
 
@@ -113,25 +126,37 @@ impl View {
         }
     }
 
-    fn authorize_worker_allocation(&self, request: &AllocRequest) -> Result<(), Denial> {
+    fn authorize_worker_allocation(
+        &self,
+        host: HostId,
+        request: &AllocRequest,
+    ) -> Result<(), Denial> {
         match request {
-            AllocRequest::RemoveNetwork { name } => self.check_worker_may_change_network(name),
+            AllocRequest::RemoveNetwork { name } => {
+                self.check_worker_may_change_network(host, name)
+            }
             _ if request.needs_permission() => self.check_workers_may_change(),
             _ => Ok(()),
         }
     }
 
-    fn authorize_worker_change(&self, change: &CatalogChange) -> Result<(), Denial> {
+    fn authorize_worker_change(&self, host: HostId, change: &CatalogChange) -> Result<(), Denial> {
         match change {
-            CatalogChange::PutService { service, .. } => {
-                self.check_worker_may_change_service(&service.name)?;
+            CatalogChange::PutService { service, expected } => {
+                match expected {
+                    Some(_) => self.check_worker_may_change_service(host, &service.name)?,
+                    // A creation replaces nothing. Its retry finds the service that it has created.
+                    None => self.check_workers_may_change()?,
+                }
                 check_is_ordinary(service)?;
                 let invalid = |_| Denial::InvalidService(service.name.clone());
                 service.parse().map(drop).map_err(invalid)
             }
-            CatalogChange::RemoveService { name, .. } => self.check_worker_may_change_service(name),
+            CatalogChange::RemoveService { name, .. } => {
+                self.check_worker_may_change_service(host, name)
+            }
             CatalogChange::UpdateNetwork { name, settings, .. } => {
-                self.check_worker_may_change_network(name)?;
+                self.check_worker_may_change_network(host, name)?;
                 if has_swarm_keys(settings) { Err(Denial::Administration) } else { Ok(()) }
             }
             CatalogChange::AnnounceShortage(_)
@@ -148,15 +173,21 @@ impl View {
         if self.settings().managers_only { Err(Denial::ManagersOnly) } else { Ok(()) }
     }
 
-    fn check_worker_may_change_service(&self, name: &str) -> Result<(), Denial> {
+    fn check_worker_may_change_service(&self, host: HostId, name: &str) -> Result<(), Denial> {
         self.check_workers_may_change()?;
-        match self.entry(&format!("{SERVICE_PREFIX}{name}")) {
-            Some(CatalogEntry::Service(service)) => check_is_ordinary(&service),
-            _ => Ok(()),
+        let Some(CatalogEntry::Service(service)) = self.entry(&format!("{SERVICE_PREFIX}{name}"))
+        else {
+            return Ok(());
+        };
+        check_is_ordinary(&service)?;
+        if service.creator == Some(host) {
+            Ok(())
+        } else {
+            Err(Denial::OthersService(service.name))
         }
     }
 
-    fn check_worker_may_change_network(&self, name: &str) -> Result<(), Denial> {
+    fn check_worker_may_change_network(&self, host: HostId, name: &str) -> Result<(), Denial> {
         self.check_workers_may_change()?;
         // Until all members have protocol 3, a swarm's network lacks the key `swarm`, and is
         // recognized by its services.
@@ -168,6 +199,12 @@ impl View {
             || self.networks.iter().filter_map(CatalogEntry::of).any(is_swarm_service)
         {
             return Err(Denial::SwarmNetwork(name.to_owned()));
+        }
+        let creator = self.entry(&format!("{CREATOR_PREFIX}{name}"));
+        if self.definition(name).is_some()
+            && creator != Some(CatalogEntry::Creator(name.to_owned(), host))
+        {
+            return Err(Denial::OthersNetwork(name.to_owned()));
         }
         Ok(())
     }

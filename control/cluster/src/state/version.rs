@@ -16,17 +16,18 @@
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
 //! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network; the network key `fragment` |
 //! | 5 | the notices by which hosts agree on the holder of a VIP; [floating addresses](crate::floating) |
+//! | 6 | [the creators](super::creators) of networks and services |
 
 use std::collections::BTreeMap;
 
-use super::RaftOperation;
 use super::catalog::CatalogChange;
 use super::members::{Change, Member};
+use super::{RaftOperation, Request};
 use crate::HostId;
 use crate::ipam::allocator::AllocRequest;
 
 /// This build's protocol version. It interoperates with all earlier ones.
-pub const VERSION: u32 = if cfg!(feature = "next") { 6 } else { 5 };
+pub const VERSION: u32 = if cfg!(feature = "next") { 7 } else { 6 };
 
 /// The version that a joining host states to managers of versions 1 and 2. Both accept it.
 pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
@@ -42,6 +43,9 @@ const RULE_SYNTAX_VERSION: u32 = 4;
 /// The version since which a host with `failover_hosts` tells the others what it can serve.
 pub const FAILOVER_NOTICES_VERSION: u32 = 5;
 
+/// The version since which the managers record which worker has created a network or a service.
+pub const CREATORS_VERSION: u32 = 6;
+
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;
 
@@ -55,14 +59,19 @@ pub(crate) fn version_to_report(entry: &Member, members: &BTreeMap<HostId, Membe
 /// The protocol version that introduced a command. A new command gets a higher one than all before.
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
     match operation {
-        RaftOperation::Serve(request) => {
-            request.asks.iter().map(min_version_for_op).max().unwrap_or(1)
+        RaftOperation::Serve(request) => min_version_for_request(request),
+        RaftOperation::ServeWorker(request) => {
+            min_version_for_request(request).max(CREATORS_VERSION)
         }
         RaftOperation::Change(change) => min_version_for_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
-        RaftOperation::Renew(_) => 6,
+        RaftOperation::Renew(_) => 7,
     }
+}
+
+fn min_version_for_request(request: &Request) -> u32 {
+    request.asks.iter().map(min_version_for_op).max().unwrap_or(1)
 }
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so

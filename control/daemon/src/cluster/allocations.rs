@@ -12,6 +12,8 @@ use cluster::ipam::allocator::{AllocError, AllocRequest, Grant, Shortage};
 use cluster::ipam_client::local_pool::{
     self, PendingGrant, REFUSAL_RETRY_INTERVAL, release_request,
 };
+use cluster::state::catalog::CatalogEntry;
+use cluster::state::version::CREATORS_VERSION;
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
 use config::service::BackendTarget;
@@ -155,6 +157,14 @@ impl ClusterState {
             Grant::Network(definition)
                 if self.shared.network_definition(&definition.name).is_none() =>
             {
+                // The next view confirms both entries. A worker may change its network before that.
+                let creator = self
+                    .shared
+                    .local_id(local)
+                    .filter(|_| self.shared.has_protocol(CREATORS_VERSION));
+                let creator =
+                    creator.map(|host| CatalogEntry::Creator(definition.name.clone(), host));
+                self.shared.view.networks.extend(creator.map(|entry| entry.to_pseudo_network()));
                 self.shared.view.networks.push(definition);
             }
             Grant::Addresses { network, first, last } => {

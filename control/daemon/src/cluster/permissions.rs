@@ -150,6 +150,24 @@ mod tests {
     }
 
     #[test]
+    fn a_managers_service_keeps_its_address_and_port_against_a_workers() {
+        let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
+        node.set_networks(&[("far", 5000, "10.9.0.0/24")]);
+        let body = service_body("a", 22, "ingress");
+        let mut defined = to_definition(&parse_service(&body).unwrap(), &body);
+        defined.creator = Some(HostId(2));
+        node.edit_view(|view| {
+            view.members.get_mut(&HostId(3)).unwrap().role = Role::Manager;
+            view.networks.push(CatalogEntry::Service(defined).to_pseudo_network());
+        });
+        advertise(&mut node, [service_body("b", 22, "ingress")]);
+        assert_eq!(service_names(&node), ["a"]);
+        let body = service_body("z", 22, "ingress");
+        node.set_records(3, [Item::Service(records::Service { vni: 5000, body })]);
+        assert_eq!(service_names(&node), ["z"]);
+    }
+
+    #[test]
     fn host_applies_no_network_update_that_changes_a_fixed_key() {
         let mut node = start_member();
         let update = |node: &mut TestDaemon, settings: Value| {

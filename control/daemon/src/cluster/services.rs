@@ -1,9 +1,9 @@
 //! Applies the services of the cluster and of other hosts to the local model.
 //!
 //! Every host in a service's network applies it. In a conflict this host's own service wins, then
-//! the cluster's, then that of the longest-standing member,
-//! so hosts agree without negotiation and nothing flaps. While no service is excluded, a changed
-//! one is applied without examining the others.
+//! the managers', then the workers'. Among either, the cluster's service wins, then that of the
+//! longest-standing member, so hosts agree without negotiation and nothing flaps. While no service
+//! is excluded, a changed one is applied without examining the others.
 
 mod claims;
 
@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use cluster::HostId;
 use cluster::records::{self, FailingBackend};
 use cluster::state::members::Member;
+use cluster::{HostId, Role};
 use config::service::BackendTarget;
 use config::{Configuration, Problem, ServiceConfig};
 use model::objects::{Model, Service};
@@ -449,11 +449,30 @@ impl RemoteServices {
             // The local services are already applied, so they cannot conflict.
             let _ = resolution.claims.claim(service);
         }
-        for (name, service) in state.joined_services(local) {
-            resolution.add_candidate(local.model(), name, CLUSTER_OWNER, service);
+        let defined = &state.shared.catalog.services;
+        let (of_managers, of_workers): (Vec<_>, Vec<_>) =
+            (state.joined_services(local).into_iter())
+                .partition(|(name, _)| defined[*name].definition.creator.is_none());
+        for (role, services) in [(Role::Manager, of_managers), (Role::Worker, of_workers)] {
+            for (name, service) in services {
+                resolution.add_candidate(local.model(), name, CLUSTER_OWNER, service);
+            }
+            self.add_advertised(&mut resolution, local, state, role);
         }
+        resolution
+    }
+
+    /// Adds the services that the members with this role advertise.
+    fn add_advertised(
+        &self,
+        resolution: &mut ConflictResolution,
+        local: &LocalState,
+        state: &ClusterState,
+        role: Role,
+    ) {
         for (host, advertised) in &self.advertised {
-            let Some(member @ Member { name: host, .. }) = members.get(host) else { continue };
+            let member = state.shared.view.members.get(host).filter(|member| member.role == role);
+            let Some(member @ Member { name: host, .. }) = member else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
                 let reason = format!("the host has more than {MAX_SERVICES_PER_HOST} services");
                 resolution.exclusions.insert(describe_for_log("…", host), reason);
@@ -466,7 +485,6 @@ impl RemoteServices {
                 resolution.add_candidate(local.model(), name, host, service);
             }
         }
-        resolution
     }
 
     /// The run-time objects to keep when `config` is reloaded. It omits the cluster's remote

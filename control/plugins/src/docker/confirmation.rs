@@ -111,7 +111,7 @@ impl Driver {
         let name = shared_name(&network.name, &keys);
         keys.insert("name".to_owned(), name.clone().into());
         self.create_unless_present(&keys).await?;
-        self.api().await.delete_network(&entry.name).await?;
+        self.delete_if_permitted(&entry.name).await?;
         tracing::info!(name, "Docker's network `{}` is shared with other hosts", network.name);
         Ok(Entry { name, shared_keys: Some(keys), ..entry })
     }
@@ -148,7 +148,7 @@ impl Driver {
             return Ok(self.state.write(id, Some(entry))?);
         }
         if *is_owned {
-            self.api().await.delete_network(name).await?;
+            self.delete_if_permitted(name).await?;
         } else if self.state.docker_ids_using(name) == [id] && !self.pools.has_pending_pool(name) {
             self.release_network(name).await?;
         }

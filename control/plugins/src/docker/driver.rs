@@ -271,7 +271,7 @@ impl Driver {
             }
         }
         if is_owned {
-            match self.api().await.delete_network(&name).await {
+            match self.delete_if_permitted(&name).await {
                 Err(client::Error::Rejected { message, .. }) if shared_keys.is_some() => {
                     tracing::info!(name, "the shared network stays in the cluster: {message}");
                 }
@@ -280,6 +280,17 @@ impl Driver {
         }
         self.creation_times.borrow_mut().remove(&request.network);
         Ok(self.state.write(&request.network, None)?)
+    }
+
+    /// Deletes a network, unless this host is a worker and the cluster leaves that to its managers.
+    pub(super) async fn delete_if_permitted(&self, name: &str) -> Result<(), client::Error> {
+        match self.api().await.delete_network(name).await {
+            Err(client::Error::Rejected { status: hyper::StatusCode::FORBIDDEN, message }) => {
+                tracing::warn!(name, "the network stays in the cluster: {message}");
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// The API client, after waiting for a daemon that may be starting. After one timeout it does

@@ -47,9 +47,9 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     }
     let listing = testbed.on(1).run("service ls --all");
     assert!(listing.contains(" cluster ") && !listing.contains("host-1"), "{listing}");
-    testbed.on(1).run("service update frontend --drain 47s");
-    wait_until("the creator has the other host's change", || {
-        testbed.on(0).run("service inspect frontend").contains("\"47s\"")
+    testbed.on(0).run("service update frontend --drain 47s");
+    wait_until("the worker has the change", || {
+        testbed.on(1).run("service inspect frontend").contains("\"47s\"")
     });
 
     let outside = testbed.host(2).netns();

@@ -36,7 +36,8 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     for (host, name) in [(1, "app-2"), (2, "app-4"), (2, "app-5")] {
         testbed.on(host).run(&["endpoint", "rm", name]);
     }
-    testbed.on(2).run("network rm app");
+    assert_contains(&testbed.on(2).error_of("network rm app"), "only managers");
+    testbed.on(1).run("network rm app");
     wait_until("the network is removed", || !testbed.on(0).run("network ls").contains("app"));
 }
 

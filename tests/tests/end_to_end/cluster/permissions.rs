@@ -64,3 +64,43 @@ fn a_worker_takes_no_bound_port_and_changes_nothing_with_managers_only() {
     worker.run("endpoint create more --network app --kind memory");
     manager.run("network create other --driver overlay");
 }
+
+#[test]
+fn a_worker_changes_only_what_it_has_created() {
+    let testbed = start_cluster(overlay_hosts(&[1, 1]), without_objects);
+    let [manager, worker] = [0, 1].map(|host| testbed.on(host));
+    manager.run("network create app --driver overlay");
+    wait_for_network(&testbed, 1, "app");
+    for container in 0..2 {
+        add_endpoint(&testbed, container, "app");
+    }
+    manager.run("service create web --network app --port 8080:80 --backend app-0");
+    wait_until("the worker has the service", || worker.run("service ls").contains("web"));
+    let definitions =
+        || ["network inspect app", "service inspect web"].map(|command| manager.run(command));
+    let old_definitions = definitions();
+    for command in [
+        "network update app --acl allow",
+        "network rm app",
+        "service update web --backend app-1",
+        "service drain web app-0",
+        "service rm web",
+    ] {
+        assert_contains(&worker.error_of(command), "make the change on a manager");
+    }
+    let error =
+        worker.error_of("service create rival --network app --port 8080:80 --backend app-1");
+    assert_contains(&error, "8080");
+    assert_eq!(definitions(), old_definitions);
+
+    for command in [
+        "network create own --driver overlay",
+        "network update own --mtu 1300",
+        "service create own --network own --port 8081:80",
+        "service update own --drain 47s",
+        "service rm own",
+        "network rm own",
+    ] {
+        worker.run(command);
+    }
+}

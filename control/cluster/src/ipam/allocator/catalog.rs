@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::limits::{MAX_PUBLISHED_PORTS, MAX_SETTINGS_BYTES, MAX_TOTAL_SETTINGS_BYTES};
 use super::{AllocError, Allocations, PortOwner, RESERVED_OWNER, port_key};
+use crate::HostId;
 use crate::ipam::catalog::ServiceDefinition;
 
 impl Allocations {
@@ -29,6 +30,23 @@ impl Allocations {
         let holder = PortOwner { host: RESERVED_OWNER, service, network };
         for &(protocol, port) in ports {
             self.publish_port(protocol, Some(port), holder.clone(), now)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a service takes over no port that another host holds for a service of its own.
+    pub(crate) fn check_no_takeover(
+        &self,
+        service: &ServiceDefinition,
+        host: HostId,
+    ) -> Result<(), AllocError> {
+        for &(protocol, port) in &service.ports {
+            let holder = self.ports.holder(port_key(protocol, port));
+            if let Some(other) =
+                holder.filter(|holder| ![host, RESERVED_OWNER].contains(&holder.host))
+            {
+                return Err(other.port_taken_error(port));
+            }
         }
         Ok(())
     }

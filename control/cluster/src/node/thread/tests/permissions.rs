@@ -52,15 +52,16 @@ fn set_managers_only(managers_only: bool) -> AllocRequest {
     CatalogChange::Configure(ClusterSettings { managers_only }).to_request()
 }
 
+fn find_revision(view: &View, name: &str) -> Option<u64> {
+    view.networks.iter().find_map(|entry| match CatalogEntry::of(entry)? {
+        CatalogEntry::Service(service) if service.name == name => Some(service.revision),
+        _ => None,
+    })
+}
+
 fn revision_of(host: &mut Host, name: &str) -> u64 {
-    let find_revision = |view: &View| {
-        view.networks.iter().find_map(|entry| match CatalogEntry::of(entry)? {
-            CatalogEntry::Service(service) if service.name == name => Some(service.revision),
-            _ => None,
-        })
-    };
-    host.wait_for_view("the service", |view| find_revision(view).is_some());
-    find_revision(&host.view).unwrap()
+    host.wait_for_view("the service", |view| find_revision(view, name).is_some());
+    find_revision(&host.view, name).unwrap()
 }
 
 #[track_caller]
@@ -128,7 +129,39 @@ fn no_member_can_change_a_fixed_key_of_a_network() {
         assert_denied(&hosts[1], update_network("web", &settings), &denial);
     }
     let settings = json!({ "encrypted": true, "isolated": true });
-    hosts[1].allocate(update_network("web", &settings)).unwrap();
+    hosts[0].allocate(update_network("web", &settings)).unwrap();
+}
+
+#[test]
+fn worker_changes_only_what_it_has_created_and_no_manager_has_changed() {
+    let [mut manager, worker] = start_cluster(205);
+    let settings = json!({ "encrypted": true, "isolated": true });
+    let assert_network_is_managers = |name: &str| {
+        let denial = Denial::OthersNetwork(name.to_owned());
+        assert_denied(&worker, update_network(name, &settings), &denial);
+        assert_denied(&worker, remove_network(name), &denial);
+    };
+    assert_network_is_managers("web");
+    for (name, subnet) in [("own", "10.0.3.0/24"), ("ceded", "10.0.4.0/24")] {
+        worker.allocate(create_network_in(name, subnet, settings.to_string())).unwrap();
+    }
+    worker.allocate(update_network("own", &settings)).unwrap();
+    worker.allocate(remove_network("own")).unwrap();
+    manager.allocate(update_network("ceded", &settings)).unwrap();
+    assert_network_is_managers("ceded");
+
+    let update = |revision| put(service("front", "web", "ingress"), revision);
+    let mut next_revision = |host: Option<&Host>, old: Option<u64>| {
+        host.unwrap_or(&manager).allocate(update(old)).unwrap();
+        manager.wait_for_view("the change", |view| find_revision(view, "front") > old);
+        find_revision(&manager.view, "front")
+    };
+    let created = next_revision(Some(&worker), None);
+    let updated = next_revision(Some(&worker), created);
+    let ceded = next_revision(None, updated);
+    let denial = Denial::OthersService("front".to_owned());
+    assert_denied(&worker, update(ceded), &denial);
+    assert_denied(&worker, remove_service("front", ceded.unwrap()), &denial);
 }
 
 #[test]
