@@ -1,8 +1,8 @@
-//! Atomic, crash-safe writes of private files (mode 0600).
+//! Private files (mode 0600): atomic, crash-safe writes, and outputs that users name.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Readable and writable only by the owner.
@@ -65,6 +65,32 @@ pub fn write_private(
     directory.create(&temp_name, text)?;
     directory.rename(&temp_name, name)?;
     directory.sync()
+}
+
+/// Opens an output that only its owner can read. An existing file is replaced by a new one, because
+/// other users may have it open or own it. A pipe or a device is opened as it is.
+///
+/// A file behind a symbolic link, such as `/dev/stdout`, or in a directory that the caller cannot
+/// change, keeps its place, and only gets the mode.
+pub fn create_output(path: &Path) -> io::Result<File> {
+    let is_replaced = match fs::symlink_metadata(path) {
+        Ok(metadata) => metadata.is_file() && fs::remove_file(path).is_ok(),
+        Err(_) => true,
+    };
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .create_new(is_replaced)
+        .mode(FILE_MODE)
+        .open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.is_file() && !is_replaced {
+        if metadata.mode() & 0o077 != 0 {
+            file.set_permissions(Permissions::from_mode(FILE_MODE))?;
+        }
+        file.set_len(0)?;
+    }
+    Ok(file)
 }
 
 /// Reads a state file without which heddle can run. Invalid content is logged.

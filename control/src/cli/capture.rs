@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use api::query;
 use api::secrets::Secrets;
+use base::files::create_output;
 use client::Client;
 use diagnostics::containers::Labels;
 use diagnostics::trace::FrameSummary;
@@ -95,7 +96,7 @@ impl Sink<'_> {
         if self.path == Path::new(STDOUT_PATH) {
             return io::stdout().write_all(block).map_err(|error| stdout_error(&error));
         }
-        let file = self.file.take().map_or_else(|| File::create(self.path), Ok);
+        let file = self.file.take().map_or_else(|| create_output(self.path), Ok);
         let result = file.and_then(|file| self.file.insert(file).write_all(block));
         result.map_err(|error| Failure::of_file(self.path, error))
     }

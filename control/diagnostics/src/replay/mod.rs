@@ -16,7 +16,7 @@ mod report;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -119,7 +119,11 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     for (port, name) in ports_with_captures(&model) {
         let path = output_path(options, name);
         let capture = fs::create_dir_all(&options.out).and_then(|()| {
-            Capture::new(port, BufWriter::new(File::create(&path)?), Arc::clone(&clock))
+            Capture::new(
+                port,
+                BufWriter::new(base::files::create_output(&path)?),
+                Arc::clone(&clock),
+            )
         });
         let capture = capture.map_err(|source| Error::File { file: path, source })?;
         engine.attach(port, Box::new(capture));

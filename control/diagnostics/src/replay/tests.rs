@@ -6,6 +6,7 @@ mod services;
 mod vlans;
 
 use std::fmt::Debug;
+use std::fs::File;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
@@ -360,4 +361,16 @@ fn input_capture_is_never_overwritten() {
     replay.options.inputs[0].file = replay.dir.path().join("out/../out/w2.pcap");
     assert!(matches!(run(&replay.options, &mut Vec::new()), Err(Error::Overwritten(_))));
     assert_eq!(std::fs::read(&file).unwrap(), contents);
+}
+
+#[test]
+fn only_the_owner_can_read_the_outputs() {
+    let replay = Replay::new(&corpus());
+    let [old, new] = ["w1.pcap", "w2.pcap"].map(|name| replay.options.out.join(name));
+    std::fs::create_dir(&replay.options.out).unwrap();
+    std::fs::write(&old, "").unwrap();
+    replay.run();
+    for path in [old, new] {
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+    }
 }
