@@ -181,7 +181,7 @@ impl Api {
 
     /// Serves one connection, which carries one request.
     async fn serve_connection(&self, stream: UnixStream) {
-        let role = role(&stream, &self.daemon.borrow().host_config().viewers);
+        let role = role(&stream, &self.daemon.borrow().configuration().host.viewers);
         let permit = (role < Role::Admin).then(|| self.viewer_slots.try_acquire());
         if let Some(Err(_)) = permit {
             return;

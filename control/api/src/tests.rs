@@ -338,24 +338,46 @@ fn no_route_shows_a_selector_to_a_viewer() {
     daemon.create(daemon::Kind::Remote, remote).unwrap();
     daemon.create(daemon::Kind::Service, service).unwrap();
     let api = Api::new(Rc::new(RefCell::new(daemon)));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let get = |path: &str, role| {
-        let request = Request::get(format!("/v1/{path}")).body(Full::new(Bytes::new())).unwrap();
-        let mut response = LocalSet::new().block_on(&runtime, api.handle(request, role));
-        let body = response.json_mut().unwrap().clone();
-        assert_eq!(response.into_response().status(), StatusCode::OK, "{path}: {body}");
-        body
-    };
-    let paths_with_selectors = ["endpoints/x", "remotes/x", "services/x", "services"];
-    for path in paths_with_selectors {
-        assert!(get(path, Role::Admin).to_string().contains("secret-"), "{path}");
-    }
-    let other_paths = Topic::ALL.map(Topic::name).into_iter().chain(["networks/far", "doctor"]);
-    for path in other_paths.chain(paths_with_selectors) {
-        let body = get(path, Role::Viewer).to_string();
-        assert!(!body.contains("secret-"), "{path}: {body}");
-    }
-    let endpoint = get("endpoints/x", Role::Viewer);
+    assert_hidden(&api, "secret-", &["endpoints/x", "remotes/x", "services/x", "services"]);
+    let endpoint = get_as(&api, "endpoints/x", Role::Viewer);
     assert_eq!(endpoint["aliases"], json!(["db"]));
     assert_eq!(endpoint.get("selectors"), None);
+}
+
+#[test]
+fn no_route_shows_the_secrets_of_a_health_check_to_a_viewer() {
+    let network = "[[network]]\nname = \"far\"\ndriver = \"bridge\"\nsubnets = [\"10.9.0.0/24\"]\n";
+    let TestDaemon { mut daemon, directory: _state } = TestDaemon::new(network);
+    for (name, health) in [
+        ("text", json!({ "check": "tcp", "send": "AUTH 5ec2e767", "expect": "5ec2e767" })),
+        ("hex", json!({ "check": "udp", "send_hex": "5ec2e767", "expect_hex": "5ec2e767" })),
+        ("url", json!({ "check": "https", "path": "/ready?token=5ec2e767" })),
+    ] {
+        let service = json!({ "name": name, "network": "far", "ports": [80], "backends": ["10.9.0.67"], "health": health });
+        daemon.create(daemon::Kind::Service, service).unwrap();
+    }
+    let api = Api::new(Rc::new(RefCell::new(daemon)));
+    assert_hidden(&api, "5ec2e767", &["services/text", "services/hex", "services/url"]);
+    assert_eq!(get_as(&api, "services/hex", Role::Viewer)["health"]["send"], "hidden");
+}
+
+/// Asserts that administrators see `secret` at these paths, and that viewers see it nowhere.
+fn assert_hidden(api: &Api, secret: &str, paths: &[&str]) {
+    for path in paths {
+        assert!(get_as(api, path, Role::Admin).to_string().contains(secret), "{path}");
+    }
+    let other_paths = ["networks/far", "doctor", "status", "names", "swarm", "swarm/services"];
+    for path in Topic::ALL.map(Topic::name).iter().chain(&other_paths).chain(paths) {
+        let body = get_as(api, path, Role::Viewer).to_string();
+        assert!(!body.contains(secret), "{path}: {body}");
+    }
+}
+
+fn get_as(api: &Api, path: &str, role: Role) -> Value {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let request = Request::get(format!("/v1/{path}")).body(Full::new(Bytes::new())).unwrap();
+    let mut response = LocalSet::new().block_on(&runtime, api.handle(request, role));
+    let body = response.json_mut().unwrap().clone();
+    assert_eq!(response.into_response().status(), StatusCode::OK, "{path}: {body}");
+    body
 }

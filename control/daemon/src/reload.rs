@@ -1,6 +1,8 @@
 //! Reloading the configuration file, with notifications to systemd.
 
 use base::systemd::tell_systemd;
+use base::unix_socket::access::AllowedClients;
+use base::unix_socket::grant_read_only_access;
 use config::{Configuration, HostConfig};
 use model::check::unresolved_references;
 use model::objects::Change;
@@ -59,6 +61,7 @@ impl Daemon {
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &file);
         let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
+        grant_read_only_access(&AllowedClients::of_host(&host.viewers), &local.host().api);
         let result = apply_host_keys(&mut local.switch, &host);
         local.exit_on_error(result)?;
         // A start leaves the host's routes and rules to its first plan.

@@ -5,8 +5,8 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use api::Api;
-use base::unix_socket::Socket;
 use base::unix_socket::access::AllowedClients;
+use base::unix_socket::{Socket, grant_read_only_access};
 use daemon::hot_restart::UpgradeRequest;
 use daemon::{Daemon, ShutdownMode};
 use switch::SwitchError;
@@ -31,7 +31,10 @@ impl ApiServer {
         let clients = AllowedClients::of_host(&daemon.host_config().viewers);
         let path = &daemon.host_config().api;
         let listener = match inherited {
-            Some(socket) => Socket::taken_over(path, socket)?,
+            Some(socket) => {
+                grant_read_only_access(&clients, path);
+                Socket::taken_over(path, socket)?
+            }
             None => Socket::bind(path, Some(&clients))?,
         };
         let socket =

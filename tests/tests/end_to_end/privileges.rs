@@ -4,7 +4,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 
 use perf::lab::Error;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
-use rustix::thread::{Uid, set_thread_uid};
+use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
 use tests::prelude::*;
 
 /// The capabilities that sandboxed threads may keep: `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and
@@ -120,4 +120,54 @@ fn viewers_have_read_only_api_access() {
     testbed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
     assert_eq!(testbed.ping("a", "b", V4).lost(), 0);
+}
+
+#[test]
+fn only_its_owner_can_read_a_capture() {
+    let testbed = Testbed::start(Plan::pair(""));
+    let [new, old, target, link] =
+        ["new", "old", "target", "link"].map(|name| testbed.directory().join(name));
+    for path in [&old, &target] {
+        fs::write(path, "").unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    let earlier_reader = fs::File::open(&old).unwrap();
+    for path in [new, old, link] {
+        let mut command = testbed.command("capture a --count 1 -w");
+        let mut capture = KillOnDrop(command.arg(&path).spawn().unwrap());
+        let status = eventually("the capture has a frame", || {
+            testbed.ping("a", "b", V4);
+            capture.0.try_wait().unwrap()
+        });
+        let metadata = path.metadata().unwrap();
+        assert!(status.success() && metadata.len() > 0);
+        assert_eq!(metadata.permissions().mode() & 0o777, 0o600, "{}", path.display());
+    }
+    assert_eq!(earlier_reader.metadata().unwrap().len(), 0);
+}
+
+#[test]
+fn a_reload_adds_and_removes_viewers() {
+    let plan = |viewers: &str| Plan::pair("").host(&format!("viewers = [{viewers}]"));
+    let mut testbed = Testbed::start(plan("\"nobody\""));
+    let socket = testbed.socket().to_owned();
+    let show_ports = || {
+        let request = || {
+            set_thread_groups(&[]).unwrap();
+            set_thread_gid(Gid::from_raw(NOBODY)).unwrap();
+            set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
+            let stream = UnixStream::connect(&socket).map_err(|error| error.to_string())?;
+            http(stream, "GET", "/v1/ports", "")
+        };
+        thread::scope(|scope| scope.spawn(request).join().unwrap())
+    };
+    show_ports().unwrap();
+    testbed.reload(plan(""));
+    assert_contains(&show_ports().unwrap_err(), "Permission denied");
+    testbed.reload(plan("\"nobody\""));
+    show_ports().unwrap();
+    testbed.reload(plan(""));
+    fs::set_permissions(&socket, fs::Permissions::from_mode(0o666)).unwrap();
+    assert_contains(&show_ports().unwrap_err(), "403");
 }

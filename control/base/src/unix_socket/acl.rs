@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use rustix::fs::{XattrFlags, setxattr};
+use rustix::fs::{XattrFlags, removexattr, setxattr};
 
 const XATTR_NAME: &str = "system.posix_acl_access";
 const XATTR_VERSION: u32 = 2;
@@ -24,6 +24,11 @@ const READ_WRITE: u16 = 6;
 /// denies it to others.
 pub(crate) fn set_access_acl(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()> {
     Ok(setxattr(path, XATTR_NAME, &encode(users, groups), XattrFlags::empty())?)
+}
+
+/// Errors are ignored: there may be no ACL, and the peer credentials are checked anyway.
+pub(crate) fn remove_access_acl(path: &Path) {
+    _ = removexattr(path, XATTR_NAME);
 }
 
 fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {

@@ -144,11 +144,12 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> S
     move |source| SocketError::System { operation, path: path.to_owned(), source }
 }
 
-/// Grants the read-only clients access. A failure affects only them, so it is just logged.
-fn grant_read_only_access(clients: &AllowedClients, path: &Path) {
+/// Grants the read-only clients access to the socket at `path`, in place of earlier ones. A failure
+/// affects only them, so it is just logged.
+pub fn grant_read_only_access(clients: &AllowedClients, path: &Path) {
     let AllowedClients { viewer_uids, viewer_gids, .. } = clients;
     if viewer_uids.is_empty() && viewer_gids.is_empty() {
-        return;
+        return acl::remove_access_acl(path);
     }
     if let Err(error) = acl::set_access_acl(path, viewer_uids, viewer_gids) {
         let path = path.display();

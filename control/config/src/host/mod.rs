@@ -126,7 +126,7 @@ keys! {
     /// Path of the [API](operations.md#api-access)'s Unix socket.
     api: PathBuf = PATH, default: "/run/heddle/heddle.sock", restart: host.api;
     /// Users with read-only API access, like members of the group `heddle-view`.
-    viewers: String = list(&NAME), default: [], restart: host.viewers;
+    viewers: String = list(&NAME), default: [];
     /// Listen address for [Prometheus metrics](observability.md#metrics).
     metrics: Option<SocketAddr> = METRICS_FORMAT, default: "127.0.0.1:9477", restart: host.metrics;
     /// Memory budget for packet buffers and learned MAC addresses, at least 64MiB. It also sizes
