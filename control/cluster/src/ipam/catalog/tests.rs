@@ -2,7 +2,7 @@ use super::*;
 use crate::Role;
 use crate::ipam::allocator::Grant;
 use crate::state::members::{Change, Member};
-use crate::state::version::required_version;
+use crate::state::version::{CREATORS_VERSION, required_version};
 use crate::state::view::View;
 use crate::state::{RaftOperation, Reply, State};
 use crate::testing::{self, apply, publish};
@@ -18,9 +18,13 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
+        Self::at_version(CATALOG_VERSION)
+    }
+
+    fn at_version(version: u32) -> Self {
         let mut cluster = Self { state: State::default(), serial: 0 };
         for (number, role) in [(1, Role::Manager), (2, Role::Worker)] {
-            let member = Member { version: CATALOG_VERSION, ..testing::member(number, role) };
+            let member = Member { version, ..testing::member(number, role) };
             apply(&mut cluster.state, RaftOperation::Change(Change::Admit(member)));
         }
         cluster.allocate(MANAGER, testing::create_network("web")).unwrap();
@@ -30,7 +34,11 @@ impl Cluster {
     fn allocate(&mut self, host: HostId, op: AllocRequest) -> Result<Grant, AllocError> {
         assert!(op.is_bounded());
         self.serial += 1;
-        match apply(&mut self.state, testing::alloc_command(host, self.serial, op)) {
+        let RaftOperation::Serve(request) = testing::alloc_command(host, self.serial, op) else {
+            unreachable!()
+        };
+        let operation = self.state.operation_for(request);
+        match apply(&mut self.state, operation) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
         }
@@ -56,7 +64,10 @@ impl Cluster {
 fn put_service(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
     let (name, network) = (name.to_owned(), "web".to_owned());
     let ports = ports.iter().map(|port| (6, *port)).collect();
-    let service = ServiceDefinition { name, network, ports, ..ServiceDefinition::default() };
+    // The managers must ignore this claim.
+    let creator = Some(WORKER);
+    let service =
+        ServiceDefinition { name, network, ports, creator, ..ServiceDefinition::default() };
     CatalogChange::PutService { service, expected }.to_request()
 }
 
@@ -159,4 +170,45 @@ fn service_definitions_beyond_the_total_size_limit_are_refused() {
     let error = (0..257).find_map(|number| cluster.allocate(WORKER, put_large(number)).err());
     assert_eq!(error, Some(AllocError::TooMuch));
     assert!(to_json(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
+}
+
+#[test]
+fn the_state_machine_refuses_a_workers_change_of_a_managers_objects() {
+    let mut cluster = Cluster::at_version(CREATORS_VERSION);
+    let removal = AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    assert_eq!(cluster.allocate(WORKER, removal), Err(AllocError::NotHeld));
+    cluster.allocate(MANAGER, put_service("front", &[], None)).unwrap();
+    let update = put_service("front", &[], Some(cluster.revision()));
+    assert_eq!(cluster.allocate(WORKER, update), Err(AllocError::NotHeld));
+}
+
+#[test]
+fn a_worker_takes_over_only_its_own_published_ports() {
+    let mut cluster = Cluster::at_version(CREATORS_VERSION);
+    cluster.allocate(MANAGER, publish(Some(8080), "front", "web")).unwrap();
+    cluster.allocate(WORKER, publish(Some(8081), "front", "web")).unwrap();
+    let result = cluster.allocate(WORKER, put_service("front", &[8080], None));
+    assert!(matches!(result, Err(AllocError::PortTaken { host: MANAGER, .. })), "{result:?}");
+    cluster.allocate(WORKER, put_service("front", &[8081], None)).unwrap();
+}
+
+#[test]
+fn creators_are_stored_only_at_protocol_6_and_survive_a_recovery() {
+    for (version, count) in [(CREATORS_VERSION - 1, 0), (CREATORS_VERSION, 2)] {
+        let mut cluster = Cluster::at_version(version);
+        let mut recovered = cluster.state.clone();
+        cluster.allocate(WORKER, testing::create_network("own")).unwrap();
+        cluster.allocate(WORKER, put_service("front", &[], None)).unwrap();
+        assert_eq!(to_json(&cluster.state).matches("creator").count(), count);
+
+        let members = cluster.state.roster.members().clone();
+        let view = View {
+            revision: 67,
+            members,
+            networks: cluster.state.definitions(),
+            ..View::default()
+        };
+        recovered.catch_up_with(&view);
+        assert_eq!(recovered.definitions(), view.networks);
+    }
 }
