@@ -95,9 +95,11 @@ fn worker_cannot_change_a_swarms_service_or_one_that_takes_ports() {
 #[test]
 fn worker_cannot_change_a_swarms_network() {
     let [manager, worker] = start_cluster(202);
-    let mark = || update_network("web", &json!({ "encrypted": true, "swarm": "s1" }));
-    assert_denied(&worker, mark(), &Denial::Administration);
-    manager.allocate(mark()).unwrap();
+    let mark = |name| update_network(name, &json!({ "encrypted": true, "swarm": "s1" }));
+    let encrypted = json!({ "encrypted": true }).to_string();
+    worker.allocate(create_network_in("own", "10.0.3.0/24", encrypted)).unwrap();
+    assert_denied(&worker, mark("own"), &Denial::Administration);
+    manager.allocate(mark("web")).unwrap();
     manager.allocate(put(swarm_service("front", "stack"), None)).unwrap();
     let settings = json!({ "encrypted": true, "isolated": true });
     for name in ["web", "stack"] {
