@@ -112,7 +112,10 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let links = model::check::link_warnings(model, &daemon.configuration().sas).into_iter();
     let links = links.map(|link| Check::new(link.kind, link.name).warn(link.problem, link.fix));
     let warnings = ports.chain(underlay).chain(links).chain(loops).chain(bridges).chain(gaps);
-    port_checks::all(daemon.switch()).chain(warnings).collect()
+    let invalid = daemon.invalid_objects().into_iter();
+    let invalid =
+        invalid.map(|object| Check::new(object.kind, object.name).fail(object.problem, object.fix));
+    port_checks::all(daemon.switch()).chain(invalid).chain(warnings).collect()
 }
 
 pub(crate) fn daemon_setup(daemon: &Daemon) -> Setup {

@@ -319,7 +319,7 @@ fn each_route_requires_its_minimum_role() {
 #[test]
 fn no_route_shows_a_selector_to_a_viewer() {
     let overlay = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
-        [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n\
+        [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.9.0.0/24\"]\n\
         [[peer]]\nname = \"p\"\naddress = \"192.0.2.12\"\n";
     let TestDaemon { mut daemon, directory: _state } = TestDaemon::new(overlay);
     let aliases = ["db", "secret-1.key._label"];

@@ -1,6 +1,8 @@
 //! The configuration file: loads it, parses the TOML and reads all tables into a
 //! [`Configuration`].
 
+mod flaws;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Read};
 use std::path::Path as FilePath;
@@ -63,6 +65,15 @@ pub struct Configuration {
     pub(crate) written_keys: WrittenKeys,
 }
 
+/// A configuration that is valid, except perhaps for [flaws](crate::flaw).
+#[derive(Debug)]
+pub struct FlawedFile {
+    /// All objects of the file, as they are written.
+    pub config: Configuration,
+    /// The lines that have a flaw, if there are any.
+    pub flaws: Option<Report>,
+}
+
 /// The keys that the file has, even if their values are the defaults. They take no part in a
 /// comparison of configurations.
 #[derive(Debug, Clone, Default, Eq)]
@@ -105,14 +116,19 @@ impl Configuration {
     /// Reads the file at `path`. An error has all mistakes in the file, or the reason why it cannot
     /// be read. The default of `host.memory` fits this host and the calling process's cgroup.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
+        Self::load_with_flaws(path)?.refusing_flaws()
+    }
+
+    /// Like [`Self::load`], but a file whose only errors are [flaws](crate::flaw) loads.
+    pub fn load_with_flaws(path: &FilePath) -> Result<FlawedFile, Report> {
         let name = path.display().to_string();
-        let mut config = Self::parse(&load_text(path, &name)?, &name)?;
-        if !config.written_keys.host.contains("memory")
+        let mut file = Self::parse_with_flaws(&load_text(path, &name)?, &name)?;
+        if !file.config.written_keys.host.contains("memory")
             && let Some(limit) = base::memory_limits::lowest()
         {
-            config.host.fit_default_memory(limit);
+            file.config.host.fit_default_memory(limit);
         }
-        Ok(config)
+        Ok(file)
     }
 
     /// Reads only `[host]` from the file at `path`, whose other tables may still be incomplete.
@@ -131,13 +147,20 @@ impl Configuration {
 
     /// Parses a configuration. `file_name` is used in error messages.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
+        Self::parse_with_flaws(text, file_name)?.refusing_flaws()
+    }
+
+    /// Like [`Self::parse`], but a text whose only errors are [flaws](crate::flaw) is accepted.
+    pub fn parse_with_flaws(text: &str, file_name: &str) -> Result<FlawedFile, Report> {
         let root = parse_document(text, file_name)?;
+        let report = |problems| locate_problems(&root, text, file_name, problems);
         let mut problems = Vec::new();
         let config = read_config(&root, &mut problems);
-        if problems.is_empty() {
-            return Ok(Self { written_keys: WrittenKeys::of(&root), ..config });
+        if !problems.is_empty() {
+            return Err(report(problems));
         }
-        Err(locate_problems(&root, text, file_name, problems))
+        let flaws = Some(flaws::find(&config, &root)).filter(|flaws| !flaws.is_empty()).map(report);
+        Ok(FlawedFile { config: Self { written_keys: WrittenKeys::of(&root), ..config }, flaws })
     }
 
     /// Whether the table of a network has `key`, even if its value is the default.
@@ -148,6 +171,13 @@ impl Configuration {
     /// What the newest value of `host.defaults` would change in this file, as commented lines of `[host]`.
     pub fn changes_of_newest_defaults(&self) -> Vec<String> {
         crate::host::defaults::changes_of_newest(self, |key| self.written_keys.host.contains(key))
+    }
+}
+
+impl FlawedFile {
+    /// The configuration, if it has no flaw.
+    pub fn refusing_flaws(self) -> Result<Configuration, Report> {
+        self.flaws.map_or(Ok(self.config), Err)
     }
 }
 

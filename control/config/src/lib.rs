@@ -16,6 +16,7 @@
 //! | [`policy`] | access rules |
 //! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | `validator` | validation across objects |
+//! | [`flaw`] | settings that parse, and cannot be enforced as they are written |
 //! | `file`, `json`, `mistakes` | the entry points: [`Configuration::load`] and each `from_json` |
 //! | `reference` | the JSON schema and the man page |
 //! | `released` | the types of earlier releases, and their conversions |
@@ -41,6 +42,7 @@ mod device;
 mod document;
 mod file;
 mod filter;
+pub mod flaw;
 mod host;
 mod json;
 mod mistakes;
@@ -62,13 +64,13 @@ pub use device::{Io, Netns, PortDevice, VhostUser, VhostUserRole};
 pub use document::Path;
 pub use document::report::{Kind, Place, Problem, Report};
 pub use document::values::{is_device, is_name};
-pub use file::{Configuration, MAX_FILE_BYTES};
+pub use file::{Configuration, FlawedFile, MAX_FILE_BYTES};
 pub use filter::{FilterError, parse_filter};
 pub use host::cluster::Cluster;
 pub use host::outside::{Firewall, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
 pub use host::{Crypto, HostConfig, MEMORY_FLOOR, Offload, Workers};
-pub use mistakes::{malformed_addresses, nft_identifier};
+pub use mistakes::nft_identifier;
 pub use network::dns::Dns;
 pub use network::keys::NETWORK;
 pub use network::mac::derive_mac;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use base::clock::since_epoch;
 use cluster::AddressBlock;
 use cluster::ipam::allocator::AllocRequest;
-use config::policy::Policy;
 use config::{Family, NetworkConfig, PortConfig};
 use model::ipam;
 use model::objects::Model;
@@ -159,6 +158,7 @@ impl Daemon {
         }
         check_ports(self.local.model(), &object)?;
         check_bypassed_rules(self.local.model(), &object)?;
+        self.refuse_flaws(kind, object.body())?;
         self.local.set_object(&mut self.cluster.state, kind, &name, Some(object))?;
         self.log_change(kind, &name, "created");
         log_acl_warnings(self.local.model(), kind, &name);
@@ -188,6 +188,7 @@ impl Daemon {
         let object = kind.to_stored(body);
         check_ports(self.local.model(), &object)?;
         check_bypassed_rules(self.local.model(), &object)?;
+        self.refuse_flaws(kind, object.body())?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         self.log_change(kind, name, "changed");
         log_acl_warnings(self.local.model(), kind, name);
@@ -270,16 +271,10 @@ impl Kind {
     pub(crate) fn validate(self, request: &mut Value) -> Result<(), Error> {
         let schema = self.schema();
         let body = request.clone();
-        let check_acl = |policy: &Policy| {
-            let problems = policy.malformed_addresses();
-            if problems.is_empty() { Ok(()) } else { Err(problems) }
-        };
         let validation = match self {
             Self::Peer => config::PeerConfig::from_json(body).map(drop),
-            Self::Network => {
-                NetworkConfig::from_json(body).and_then(|spec| check_acl(&spec.policy))
-            }
-            Self::Endpoint => PortConfig::from_json(body).and_then(|spec| check_acl(&spec.policy)),
+            Self::Network => NetworkConfig::from_json(body).map(drop),
+            Self::Endpoint => PortConfig::from_json(body).map(drop),
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };

@@ -334,12 +334,17 @@ impl Daemon {
         name: &str,
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
-        self.cluster.state.network_update(&self.local, name, patch)
+        let refuse_flaws = |body: &Value| self.refuse_flaws(Kind::Network, body);
+        self.cluster.state.network_update(&self.local, name, patch, refuse_flaws)
     }
 
-    /// Checks that a new network has no key that the cluster's networks cannot have.
+    /// Checks that a new network has no flaw, and no key that the cluster's networks cannot have.
     pub fn check_network_keys(&self, body: &Value) -> Result<(), Error> {
-        self.cluster.state.check_network_keys(body)
+        self.cluster.state.check_network_keys(body)?;
+        // A request for an existing network fails with that reason.
+        let name = body["name"].as_str().unwrap_or_default();
+        let exists = self.cluster.shared().network_definition(name).is_some();
+        if exists { Ok(()) } else { self.refuse_flaws(Kind::Network, body) }
     }
 
     /// The objects that are left out of the plan, each with its reason.

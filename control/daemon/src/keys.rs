@@ -15,7 +15,6 @@ use keys::{
 };
 use model::objects::Model;
 use switch::nat_traversal::NegotiatedPath;
-use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -161,7 +160,7 @@ impl KeyExchange {
 
     /// Sends the thread the current peers and policy, if they have changed.
     pub(crate) fn update(&mut self, config: &Configuration, model: &Model, switch: &Switch) {
-        let mut spec = keying_spec(config, model, &switch.manual);
+        let mut spec = keying_spec(config, model, switch);
         self.busy_peers.move_to_front(&mut spec.peers);
         self.peers.clone_from(&spec.peers);
         spec.taken.extend(self.previous_sas.spis());
@@ -186,21 +185,21 @@ impl KeyExchange {
 }
 
 /// The peers to negotiate keys with, and the policy. Peers with static SAs are excluded.
-pub(crate) fn keying_spec(
-    config: &Configuration,
-    model: &Model,
-    static_sas: &[StaticSa],
-) -> KeyingSpec {
+pub(crate) fn keying_spec(config: &Configuration, model: &Model, switch: &Switch) -> KeyingSpec {
+    let static_sas = &switch.manual;
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
-    // In a network with published ports every peer needs keys: even a peer without an endpoint
-    // there may relay external clients.
+    // In a network with published ports every member of the cluster needs keys: even one without an
+    // endpoint there may relay external clients.
     let mut with_published_ports = networks.iter().filter(|network| network.publishes);
-    let needs_all_peers =
+    let needs_all_members =
         with_published_ports.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
     let peers = model.peers.values();
-    let peers = peers.filter(|peer| needs_all_peers || !peer.segments.is_disjoint(&encrypted_ids));
+    let peers = peers.filter(|peer| {
+        !peer.segments.is_disjoint(&encrypted_ids)
+            || needs_all_members && switch.peer_paths().is_cluster_member(&peer.spec.name)
+    });
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));
     let peers = peers.filter_map(|peer| {
         let fingerprint = peer.spec.fingerprint?;

@@ -41,6 +41,7 @@ mod data_path;
 mod error;
 mod facade;
 mod failover;
+mod flaws;
 mod floating;
 pub mod graceful;
 mod guests;

@@ -35,6 +35,9 @@ impl Daemon {
         daemon.maintain_lans().map_err(Error::Switch)?;
         daemon.open_gate()?;
         daemon.local.clean_private_namespaces();
+        for invalid in daemon.invalid_objects() {
+            tracing::warn!("{invalid}");
+        }
         Ok(daemon)
     }
 
@@ -70,7 +73,7 @@ impl Daemon {
         sas: &[HandoffSa],
         files: &mut FdList,
     ) -> Result<Self, Error> {
-        let mut config = Configuration::load(path)?;
+        let mut config = load_config(path)?;
         if let Some(settings) = inherited.settings {
             settings.apply_to(&mut config.host);
         }
@@ -151,6 +154,20 @@ impl Daemon {
             network_names: Default::default(),
         })
     }
+}
+
+/// Loads the file. Its flaws stop only a host's first start. On a host that has run before, they
+/// may have come with an upgrade, and must not take down the objects that have none.
+fn load_config(path: &Path) -> Result<Configuration, Error> {
+    let file = Configuration::load_with_flaws(path)?;
+    if !Store::exists_in(&file.config.host.state) {
+        return Ok(file.refusing_flaws()?);
+    }
+    for problem in file.flaws.iter().flat_map(|report| &report.problems) {
+        let line = problem.place.as_ref().map(|place| place.line);
+        tracing::error!(file = %path.display(), line, "{problem}");
+    }
+    Ok(file.config)
 }
 
 fn select_ciphers(crypto: Crypto) {

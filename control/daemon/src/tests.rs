@@ -26,7 +26,7 @@ const WEB_TOML: &str =
 
 /// A test configuration with an underlay whose device does not exist, and an overlay network.
 const OVERLAY_CONFIG: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
-                   [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
+                   [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.9.0.0/24\"]\n";
 
 impl TestDaemon {
     pub(crate) fn configure(&self, objects: &str) {

@@ -1,5 +1,6 @@
 //! `heddle check`: validates a configuration file and prints a summary of what it would create.
 
+mod flaws;
 mod host;
 mod lans;
 mod links;
@@ -25,6 +26,7 @@ use crate::objects::{Endpoint, Model};
 #[expect(deprecated, reason = "these paths are released")]
 pub use crate::released::check::{Summary, check, unknown_subjects};
 use crate::{Desired, Inventory, Link, PlanError, Uplink};
+pub use flaws::{InvalidObject, PolicyOwner, invalid_objects};
 pub use lans::file_warnings;
 pub use links::link_warnings;
 pub use warnings::{

@@ -17,7 +17,8 @@ pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
 /// Builds the desired state from configuration text and `stored` objects, and asserts that none of
 /// them is skipped.
 pub(crate) fn desired(text: &str, stored: &[Stored]) -> Desired {
-    let (desired, skipped) = Desired::of(&Configuration::parse(text, "test").unwrap(), stored);
+    let file = Configuration::parse_with_flaws(text, "test").unwrap();
+    let (desired, skipped) = Desired::of(&file.config, stored);
     assert_eq!(skipped, []);
     desired
 }

@@ -302,7 +302,7 @@ mod tests {
     fn paths(peers: u16, port_table: &str) -> Vec<Path> {
         let mut toml = format!(
             "[underlay]\ndevice = \"eth0\"\naddress = \"198.18.255.1\"\n[[network]]\n\
-             name = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/16\"]\n{port_table}"
+             name = \"far\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.7.0.0/16\"]\n{port_table}"
         );
         for number in 256..256 + peers {
             let [high, low] = number.to_be_bytes();

@@ -72,11 +72,7 @@ mod tests {
 
     #[test]
     fn startup_warnings_are_reported_as_errors() {
-        let error = check_error(
-            "[outside]\ndevice = 'a\"b'\n[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
-             acl = [\"deny tcp to 10.0.9.066\"]\n",
-        );
+        let error = check_error("[outside]\ndevice = 'a\"b'\n");
         assert!(error.contains("outside.device"), "{error}");
-        assert!(error.contains("network `web`: `10.0.9.066` in the rule"), "{error}");
     }
 }

@@ -67,7 +67,8 @@ pub(super) struct NetworkKeys {
     /// Give containers a default route, and restore the settings of their devices. Default: true.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     manage_devices: Option<bool>,
-    /// The overlay's VXLAN network identifier, 1 to 16777215. Default: allocated from 4096 upwards.
+    /// The overlay's VXLAN network identifier, 1 to 16777215. Required with a static peer. Default:
+    /// allocated from 4096 upwards.
     #[arg(long, value_name = "NUMBER")]
     vni: Option<u32>,
     /// Action for ARP and ND requests for unknown addresses in an overlay: flood (default) or drop.

@@ -52,7 +52,8 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
     }
     let state_dir = HostConfig::default().state;
     let path = state_dir.join(GENERATED_CONFIG_FILE);
-    let text = match path.exists().then(|| Configuration::load(&path)).transpose()? {
+    let file = path.exists().then(|| Configuration::load_with_flaws(&path)).transpose()?;
+    let text = match file.map(|file| file.config) {
         Some(Configuration { underlay: Some(_), .. }) => None,
         Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + UNDERLAY_TOML),
         None => Some(generate_config(&[])?),
@@ -69,6 +70,10 @@ pub(super) fn default_config_path() -> Result<PathBuf, Failure> {
 pub(super) fn run(options: &Options) -> Result<(), Failure> {
     let installation = Installation::plan()?;
     if options.install_only {
+        // A program that refuses the file must not replace the installed one.
+        if Path::new(CONFIG_PATH).exists() {
+            Configuration::load(Path::new(CONFIG_PATH))?;
+        }
         return start_or_upgrade(&installation.apply()?);
     }
     let config = write_config(options)?;

@@ -409,10 +409,12 @@ fn change_network(
     let is_guarded = |tables: &Tables| tables.segment(network.id).is_some_and(|row| row.guarded);
     let was_guarded = is_guarded(tables);
     put_network(tables, model, network);
-    let peer_settings =
-        |network: &Network| (network.vni, network.spec.is_encrypted(), network.spec.mac_limit);
+    let peer_settings = |network: &Network| {
+        (network.vni, network.has_own_vni(), network.spec.is_encrypted(), network.spec.mac_limit)
+    };
     if peer_settings(old) != peer_settings(network) || was_guarded != is_guarded(tables) {
-        for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
+        let peers = model.peers.values();
+        for peer in peers.filter(|peer| network.publishes || peer.segments.contains(&network.id)) {
             overlay::put_peer(tables, model, paths, peer);
         }
     }

@@ -313,7 +313,8 @@ impl Testbed {
         DeviceCounters::of(self.netns(port), DEVICE)
     }
 
-    fn configuration(&self) -> String {
+    /// The text of the plan's configuration file.
+    pub fn configuration(&self) -> String {
         // A port's container may not exist yet, so its namespace name is derived from the prefix in
         // the name of the lab's directory.
         let netns_prefix = self.directory().file_name().unwrap().display();

@@ -191,3 +191,24 @@ fn without_systemd_only_a_program_outside_the_search_path_is_installed() {
     host.run("heddle uninstall && test ! -e /usr/local/bin/heddle");
     host.retry("! pgrep -x heddle");
 }
+
+#[test]
+fn a_program_that_refuses_the_file_does_not_replace_the_installed_one() {
+    let testbed = unpack(true);
+    let [host] = &testbed.hosts;
+    host.run(SETUP);
+    let installed = "cksum /usr/local/bin/heddle-cni; pgrep -x heddle";
+    let before = host.retry(installed);
+    let line = host.run(
+        r#"echo newer > /tmp/release/heddle-cni
+           printf '[[network]]\nname = "a"\ndriver = "bridge"\nacl = "deny any to private"\n' >> /etc/heddle/heddle.toml
+           wc -l < /etc/heddle/heddle.toml"#,
+    );
+    for command in [SETUP, &format!("{SETUP} --install-only"), "heddle upgrade"] {
+        assert_contains_all(
+            &host.error_of(command),
+            &[&format!("heddle.toml:{line}:"), "`@private`"],
+        );
+        assert_eq!(host.retry(installed), before, "{command}");
+    }
+}

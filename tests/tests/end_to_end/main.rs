@@ -92,6 +92,7 @@ mod privileges;
 mod programs;
 mod published;
 mod readiness;
+mod refusals;
 mod released;
 mod reload;
 mod restart;

@@ -66,7 +66,7 @@ fn mistyped_rules_are_refused_or_reported() {
 
     let create_args = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
     let error = testbed.error_of(&[&create_args[..], &["deny tcp to 10.0.9.066"]].concat());
-    assert_contains_all(&error, &["10.0.9.066", "not an address"]);
+    assert_contains_all(&error, &["10.0.9.066", "without leading zeroes"]);
 
     let output =
         testbed.command(&[&create_args[..], &["deny tcp to dbb"]].concat()).output().unwrap();

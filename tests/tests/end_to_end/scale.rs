@@ -108,7 +108,7 @@ fn create_underlay(host: &Container, outside: &Container) {
 fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> String {
     let mut text = format!(
         "[underlay]\ndevice = \"{NIC_PEER}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
-         [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.0.0/8\"]\n"
+         [[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.0.0.0/8\"]\n"
     );
     for (container, address) in containers.into_iter().zip(CONTAINER_IPS) {
         let (name, netns) = (container.name(), container.netns_name());

@@ -10,7 +10,7 @@ use crate::show::Topic;
 
 /// An overlay and a cluster port, in addition to `CONFIG`.
 const OVERLAY: &str = "[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\nio = \"udp\"\nvxlan_port = 46767\n\
-                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
+                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
 /// Calls that create, read and update an object of each kind. Each is `METHOD PATH [BODY]`, with

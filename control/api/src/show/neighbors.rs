@@ -86,7 +86,7 @@ mod tests {
     fn neighbor_table_lists_the_local_endpoint_or_peer_of_each_overlay_address() {
         let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
-                    [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\
+                    [[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.0.9.0/24\"]\n\
                     [[network]]\nname = \"own\"\ndriver = \"bridge\"\nsubnets = [\"10.0.8.0/24\"]\n\
                     [[port]]\nnetwork = \"web\"\nname = \"p\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n\
                     [[port]]\nnetwork = \"own\"\nname = \"q\"\nkind = \"memory\"\n\

@@ -139,8 +139,8 @@ keys! {
     /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
     /// group. Always false with a parent or a LAN port.
     multicast_snooping: bool = BOOLEAN, default: true, json: network.multicast_snooping;
-    /// VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated
-    /// automatically by default.
+    /// VXLAN network identifier (VNI) of an overlay, the same on every host. Required with a
+    /// static peer, and otherwise allocated by default.
     vni: Vni = integer!(1, 0x00ff_ffff, Vni::new),
         json: network.overlay.and_then(|overlay| overlay.vni).map(Vni::to_u32);
     /// How an overlay handles ARP requests and neighbour solicitations for unknown addresses.

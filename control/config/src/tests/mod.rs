@@ -1,5 +1,6 @@
 //! Tests of configuration parsing and defaults.
 
+mod flaws;
 mod listener;
 mod manual;
 mod overlay;

@@ -3,8 +3,10 @@
 use super::*;
 
 /// A valid overlay configuration of 25 lines. The arguments are extra keys for `[underlay]` (the
-/// first table), the network `web` and the remote endpoint (the last table).
+/// first table), the network `web` and the remote endpoint (the last table). Without keys, the
+/// network gets its `vni`.
 fn overlay(underlay: &str, network: &str, remote: &str) -> String {
+    let network = if network.is_empty() { "vni = 5000" } else { network };
     format!(
         "[underlay]\ndevice = \"eth0\"\n{underlay}\n\
          [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
@@ -51,7 +53,8 @@ fn parses_underlay_peer_overlay_and_remote_endpoint_settings() {
 
 #[test]
 fn absent_underlay_and_overlay_keys_get_their_defaults() {
-    let config = parse(&overlay("", "", REMOTE)).unwrap();
+    let text = overlay("", "# no keys", REMOTE);
+    let config = parse(&text[..text.find("[[remote]]").unwrap()]).unwrap();
     let underlay = config.underlay.unwrap();
     assert_eq!((underlay.address, underlay.mtu, underlay.io), (None, None, Transport::Auto));
     assert_eq!((underlay.vxlan_port, underlay.udp_checksum), (4789, false));
@@ -110,11 +113,15 @@ fn invalid_underlay_and_overlay_values_are_rejected() {
     assert_rejected(&overlay_with(peer_toml), 29, 15, "peer[2].fingerprint", Kind::BadValue);
 }
 
-/// A valid configuration of 25 lines with an encrypted network, and one `[[sa]]` for each of `sas`.
+/// A valid configuration of 26 lines with an encrypted network, and one `[[sa]]` for each of `sas`.
 fn encrypted_toml(io: &str, sas: &[&str]) -> String {
     let sas = sas.iter().map(|lines| format!("\n[[sa]]\nkey_file = \"/k\"\n{lines}"));
     let io_line = format!("io = \"{io}\"");
-    overlay(&io_line, "encrypted = true", &format!("{REMOTE}{}", sas.collect::<String>()))
+    overlay(
+        &io_line,
+        "encrypted = true\nvni = 5000",
+        &format!("{REMOTE}{}", sas.collect::<String>()),
+    )
 }
 
 const OUTBOUND_SA: &str = "peer = \"b\"\ndirection = \"out\"\nspi = \"0x1001\"";
@@ -128,7 +135,7 @@ fn static_sas_are_validated_and_required_in_both_directions() {
     assert_eq!((outbound.spi.to_u32(), inbound.spi.to_u32()), (4097, 4098));
     assert_eq!((outbound.direction, outbound.esn, outbound.window), (Direction::Out, true, 1024));
     assert_eq!(outbound.cipher.to_string(), "aes-128-gcm");
-    let message = conflict_message(&encrypted_toml("udp", &[OUTBOUND_SA]), 24, 8, "remote[0].peer");
+    let message = conflict_message(&encrypted_toml("udp", &[OUTBOUND_SA]), 25, 8, "remote[0].peer");
     assert!(message.contains("for both directions"), "{message}");
 
     let assert_invalid = |lines: &str, line, column, key: &str, kind| {
@@ -136,22 +143,22 @@ fn static_sas_are_validated_and_required_in_both_directions() {
         assert_rejected(&toml, line, column, &format!("sa[2].{key}"), kind)
     };
     for (lines, line, column, key) in [
-        ("peer = \"d\"\ndirection = \"in\"\nspi = 4099", 38, 8, "peer"),
-        ("peer = \"b\"\ndirection = \"out\"\nspi = 4097", 40, 7, "spi"),
-        ("peer = \"c\"\ndirection = \"in\"\nspi = 4098", 40, 7, "spi"),
-        ("peer = \"b\"\ndirection = \"in\"\nspi = \"0xc0000000\"", 40, 7, "spi"),
-        ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nudp_encap = false", 41, 13, "udp_encap"),
-        ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nwindow = 0", 41, 10, "window"),
+        ("peer = \"d\"\ndirection = \"in\"\nspi = 4099", 39, 8, "peer"),
+        ("peer = \"b\"\ndirection = \"out\"\nspi = 4097", 41, 7, "spi"),
+        ("peer = \"c\"\ndirection = \"in\"\nspi = 4098", 41, 7, "spi"),
+        ("peer = \"b\"\ndirection = \"in\"\nspi = \"0xc0000000\"", 41, 7, "spi"),
+        ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nudp_encap = false", 42, 13, "udp_encap"),
+        ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nwindow = 0", 42, 10, "window"),
     ] {
         assert_invalid(lines, line, column, key, Kind::Conflict);
     }
     for spi in ["255", "-1", "\"4097\"", "\"0x+fff\"", "\"0x100000000\""] {
         let lines = format!("peer = \"b\"\ndirection = \"in\"\nspi = {spi}");
-        assert_invalid(&lines, 40, 7, "spi", Kind::BadValue);
+        assert_invalid(&lines, 41, 7, "spi", Kind::BadValue);
     }
     let base_keys = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
-    assert_invalid(&format!("{base_keys}window = 31"), 41, 10, "window", Kind::BadValue);
-    assert_invalid(&format!("{base_keys}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
+    assert_invalid(&format!("{base_keys}window = 31"), 42, 10, "window", Kind::BadValue);
+    assert_invalid(&format!("{base_keys}mode = \"beet\""), 42, 8, "mode", Kind::BadValue);
     let valid_keys = format!("{base_keys}window = 0\nesn = false\nudp_encap = false");
     assert!(parse(&encrypted_toml("af_xdp", &[OUTBOUND_SA, INBOUND_SA, &valid_keys])).is_ok());
 }
@@ -189,7 +196,8 @@ fn duplicate_vni_is_rejected() {
 
 #[test]
 fn explicit_overlay_mtu_must_fit_the_underlay_mtu() {
-    let mtu_toml = |underlay: &str, mtu| overlay(underlay, &format!("mtu = {mtu}"), REMOTE);
+    let mtu_toml =
+        |underlay: &str, mtu| overlay(underlay, &format!("mtu = {mtu}\nvni = 5000"), REMOTE);
     assert!(parse(&mtu_toml("mtu = 1400", 1350)).is_ok());
     let message = conflict_message(&mtu_toml("mtu = 1400", 1351), 15, 7, "network[0].mtu");
     assert!(message.contains("1350") && message.contains("1400"), "{message}");
@@ -326,7 +334,7 @@ fn a_peer_has_an_address_a_host_name_or_only_a_fingerprint() {
 #[test]
 fn fragmentation_allows_a_larger_mtu_and_needs_udp_sockets() {
     let parse = |underlay: &str| {
-        let text = overlay(underlay, "mtu = 1500\nfragment = true", REMOTE);
+        let text = overlay(underlay, "mtu = 1500\nfragment = true\nvni = 5000", REMOTE);
         crate::Configuration::parse(&text, "test").map_err(|report| report.to_string())
     };
     assert!(parse("mtu = 1500").unwrap().networks[0].fragment);

@@ -29,6 +29,7 @@ impl ClusterState {
         local: &LocalState,
         name: &str,
         patch: &Value,
+        check: impl FnOnce(&Value) -> Result<(), Error>,
     ) -> Result<Option<CatalogChange>, Error> {
         let kind = Kind::Network;
         let shared = &self.shared;
@@ -39,6 +40,7 @@ impl ClusterState {
         merge(&mut new_body, patch.clone());
         kind.validate(&mut new_body)?;
         self.check_network_keys(&new_body)?;
+        check(&new_body)?;
         if !shared.has_catalog() || immutable_settings(old) != immutable_settings(new_body.clone())
         {
             return Err(Error::SharedNetwork(name.to_owned()));

@@ -27,7 +27,7 @@ const IDLE_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl SharedState {
     /// The request that creates a network in the cluster; `None` for a local network.
-    pub(super) fn network_request(&self, body: &Value) -> Option<AllocRequest> {
+    pub(crate) fn network_request(&self, body: &Value) -> Option<AllocRequest> {
         let spec = NetworkConfig::from_json(body.clone()).ok()?;
         let is_cluster_wide = spec.driver == Driver::Overlay && !self.view.members.is_empty();
         let has_subnets = body.get("subnets").is_some_and(|list| !list.is_null());

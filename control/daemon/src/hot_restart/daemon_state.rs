@@ -88,8 +88,7 @@ impl StateTransfer<'_> {
     /// `None` if none has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
-        let peers =
-            keying_spec(self.local.config(), self.local.model(), &self.local.switch.manual).peers;
+        let peers = keying_spec(self.local.config(), self.local.model(), &self.local.switch).peers;
         self.local.switch.retain_paths(&peers);
         let batches = peers.into_iter().map(|peer| {
             let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);

@@ -96,7 +96,8 @@ pub struct Report {
     pub pause_us: u64,
     /// Duration of the whole hot restart, in milliseconds.
     pub took_ms: u64,
-    /// One message for each piece of state that was reinitialized instead of taken over.
+    /// One message for each piece of state that was reinitialized instead of taken over, and for
+    /// each stored object that is invalid in the new version.
     pub anew: Vec<String>,
 }
 

@@ -62,7 +62,8 @@ impl OldProcess {
     /// Takes over from the old process, and returns after it has exited.
     /// After an error the old process keeps running, and this one must exit.
     pub fn take_over(&mut self, path: &Path) -> Result<TakenOver, Error> {
-        // Validate the configuration before the old process releases anything.
+        // Validate the configuration before the old process releases anything. Unlike a start, an
+        // upgrade refuses flaws, since the old process can go on.
         config::Configuration::load(path).map_err(crate::Error::from)?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let pid = std::process::id();
@@ -87,7 +88,8 @@ impl OldProcess {
             self.refuse(&reason);
             return Err(Error::Refused(reason.to_owned()));
         }
-        let reinit_notes = daemon.switch().plane.reset_warnings();
+        let mut reinit_notes = daemon.switch().plane.reset_warnings();
+        reinit_notes.extend(daemon.invalid_objects().iter().map(ToString::to_string));
         for message in &reinit_notes {
             tracing::warn!("{message}");
         }

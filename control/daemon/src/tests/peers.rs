@@ -61,7 +61,7 @@ fn network_changes_keep_the_remotes_and_their_addresses() {
     node.add(Kind::Peer, json!({ "name": "b", "address": "192.0.2.12" }));
     node.add(
         Kind::Network,
-        json!({ "name": "o", "driver": "overlay", "subnets": ["10.8.0.0/24"] }),
+        json!({ "name": "o", "driver": "overlay", "vni": 67, "subnets": ["10.8.0.0/24"] }),
     );
     node.add(
         Kind::Remote,

@@ -15,6 +15,7 @@ address = "192.0.2.12"
 [[network]]
 name = "web"
 driver = "overlay"
+vni = 4096
 subnets = ["10.0.9.0/24", "fd00:9::/64"]
 [[port]]
 network = "web"

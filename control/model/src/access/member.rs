@@ -217,6 +217,12 @@ impl<'m> Member<'m> {
         }
     }
 
+    /// Whether a plain name in a container's rule can select it, in some project.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        let service = self.names.and_then(|names| names.service.as_deref());
+        service.is_some_and(|service| service.eq_ignore_ascii_case(name)) || self.is_called(name)
+    }
+
     pub(super) fn has_labels(&self) -> bool {
         !self.model.selectors_of(self.name).is_empty()
             || self.aliases.iter().any(|alias| is_label(alias))

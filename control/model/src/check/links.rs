@@ -23,9 +23,7 @@ pub fn link_warnings(model: &Model, sas: &[Sa]) -> Vec<Warning> {
 
 /// Warnings about the defaults of overlays that work only under conditions outside the file.
 pub(super) fn default_warnings(model: &Model) -> impl Iterator<Item = Warning> {
-    overlays(model).flat_map(|network| {
-        allocated_vni(model, network).into_iter().chain(small_mtu(model, network))
-    })
+    overlays(model).filter_map(|network| small_mtu(model, network))
 }
 
 fn overlays(model: &Model) -> impl Iterator<Item = &Network> {
@@ -86,15 +84,6 @@ fn dropped_neighbors(model: &Model, network: &Network) -> Option<Warning> {
     let problem = "ARP and neighbour discovery for the hosts of its LAN are dropped";
     (drops && model.bridges_lans(network))
         .then(|| Warning::new("network", name, problem, "remove `unknown_neighbor`"))
-}
-
-fn allocated_vni(model: &Model, network: &Network) -> Option<Warning> {
-    let vni = network.vni.filter(|_| peers_of(model, network).next().is_some())?;
-    network.spec.overlay?.vni.is_none().then(|| {
-        let problem = "each host allocates its VNI, and its peers may get another";
-        let fix = format!("add `vni = {vni}` to the network on every host");
-        Warning::new("network", &network.spec.name, problem, fix)
-    })
 }
 
 /// An explicit `mtu` shows that the limit is known.

@@ -176,7 +176,7 @@ pub fn unmatched_subjects(
     rule.subjects().filter(is_unknown).map(Subject::to_string).collect()
 }
 
-fn is_known(model: &Model, segment: SegmentId, name: &str) -> bool {
+pub(super) fn is_known(model: &Model, segment: SegmentId, name: &str) -> bool {
     model.address_owner(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
         || model.services.get(name).is_some_and(|service| service.segment == segment)
         || model.networks.contains_key(name)

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use config::policy::{AccessRule, Direction, Policy, Subject, Zone};
 use model::access::EffectivePolicy;
-use model::check::unmatched_subjects;
+use model::check::{PolicyOwner, unmatched_subjects};
 use model::objects::{Endpoint, Model, Network};
 use pipelines::tables::policy::Ranges;
 use protocols::dns::RESOLVER_ADDRESS;
@@ -13,14 +13,6 @@ use crate::compile::policy::zones::{Zones, ranges_of};
 
 /// Only so many rules of a list are compared with each other, which takes quadratic time.
 const MAX_COMPARED_RULES: usize = 200;
-/// The names that people write for a class of addresses, and what they mean.
-const CLASSES: [(&str, &str); 5] = [
-    ("all", "any"),
-    ("host", "@host"),
-    ("internet", "@internet"),
-    ("lan", "@private"),
-    ("private", "@private"),
-];
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Mistake {
@@ -40,10 +32,14 @@ pub(super) struct RuleList<'a> {
 impl RuleList<'_> {
     pub(super) fn mistakes(&self) -> Vec<Mistake> {
         let rules = self.policy.rules.as_deref().unwrap_or_default();
+        let owner = PolicyOwner::of(self.network, self.endpoint);
         let mut mistakes = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
+            // A flaw is reported with the invalid objects.
+            if self.model.rule_flaw(owner, self.policy, rule).is_some() {
+                continue;
+            }
             mistakes.extend(self.misspelt_class(rule));
-            mistakes.extend(self.missing_direction(rule));
             if index < MAX_COMPARED_RULES {
                 mistakes.extend(self.shadowed(rule, &rules[..index]));
             }
@@ -53,38 +49,13 @@ impl RuleList<'_> {
 
     fn misspelt_class(&self, rule: &AccessRule) -> Option<Mistake> {
         let (name, meant) = rule.subjects().find_map(|subject| {
-            let Subject::Name(name) = subject else { return None };
-            let (_, meant) = CLASSES.iter().find(|(word, _)| word.eq_ignore_ascii_case(name))?;
-            Some((name, meant))
+            subject.resembled_class().map(|meant| (subject.to_string(), meant))
         })?;
         let unknown =
             unmatched_subjects(self.model, self.network.id, self.endpoint, self.policy, rule);
-        unknown.contains(name).then(|| Mistake {
+        unknown.contains(&name).then(|| Mistake {
             problem: format!("`{rule}` matches nothing, because nothing is named `{name}`"),
             fix: format!("write `{meant}`"),
-        })
-    }
-
-    /// A network's rule whose only subject includes every endpoint also matches the other way.
-    fn missing_direction(&self, rule: &AccessRule) -> Option<Mistake> {
-        if self.endpoint.is_some() || !rule.allows || rule.direction.is_some() {
-            return None;
-        }
-        let (subject, meant, other_way) = match (&rule.from, &rule.to) {
-            (Some(subject), None) => (subject, Direction::In, "outgoing"),
-            (None, Some(subject)) => (subject, Direction::Out, "incoming"),
-            _ => return None,
-        };
-        let addresses = self.addresses(subject)?;
-        let mut subnets = self.network.spec.subnets.iter();
-        if !subnets.any(|subnet| includes(&addresses, &ranges_of([subnet.prefix]))) {
-            return None;
-        }
-        let mut directed = rule.clone();
-        directed.direction = Some(meant);
-        Some(Mistake {
-            problem: format!("`{rule}` also allows {other_way} connections, with any other end"),
-            fix: format!("write `{directed}`"),
         })
     }
 
@@ -222,9 +193,9 @@ mod tests {
     #[test]
     fn a_zone_without_its_sign_is_reported_unless_an_object_has_that_name() {
         assert_eq!(
-            of_port("deny any to private; deny any to host; deny any to later; allow any"),
+            of_port("allow any to private; allow any to host; allow any to later"),
             [
-                "`deny any to private` matches nothing, because nothing is named `private`; write `@private`"
+                "`allow any to private` matches nothing, because nothing is named `private`; write `@private`"
             ]
         );
     }
@@ -247,26 +218,6 @@ mod tests {
         ] {
             assert_eq!(of_port(acl).len(), usize::from(is_shadowed), "{acl}");
         }
-    }
-
-    #[test]
-    fn a_networks_rule_that_opens_both_directions_gets_the_rule_to_write() {
-        for (acl, fix) in [
-            ("allow tcp from any port 80", Some("`allow in tcp from any port 80`")),
-            ("allow any to @private", Some("`allow out any to @private`")),
-            ("allow any to 10.0.0.0/8", Some("`allow out any to 10.0.0.0/8`")),
-            ("allow in tcp from any port 80", None),
-            ("allow any to @internet", None),
-            ("allow any from host", None),
-            ("allow any from 10.0.9.0/24 to 10.0.9.0/24", None),
-            ("allow icmp", None),
-        ] {
-            let mistakes = mistakes(&format!("acl = '{acl}'"), "");
-            let fixes =
-                Vec::from_iter(mistakes.iter().filter_map(|line| line.split("write ").nth(1)));
-            assert_eq!(fixes, Vec::from_iter(fix), "{acl}");
-        }
-        assert_eq!(of_port("allow tcp from any port 80"), [""; 0]);
     }
 
     #[test]

@@ -85,10 +85,8 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         let sealed = network.spec.is_encrypted();
         Some(tunnels::Network { segment, vni, sealed })
     };
-    // Every peer joins a network that has published ports, because external clients can reach those
-    // ports through any peer.
-    let is_peer_network =
-        |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
+    let is_member = paths.is_cluster_member(&peer.spec.name);
+    let is_peer_network = |network: &&Arc<Network>| network.is_shared_with(peer, is_member);
     let mut networks: Vec<_> =
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     // Only encrypted traffic follows a peer to an address that is not its configured one.
@@ -122,7 +120,6 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     let mtu = inner_mtu(underlay, source, path_mtu, is_encrypted)?.bytes();
     let with_endpoints =
         model.networks.values().filter(|network| peer.segments.contains(&network.id));
-    let is_member = paths.cluster_peers.contains(&peer.spec.name);
     Some(Port {
         role: Role::Tunnel(Arc::new(tunnel)),
         generation: peer.generation,

@@ -92,7 +92,7 @@ mod tests {
             .to_owned();
         for network in 0..NETWORKS {
             text += &format!(
-                "[[network]]\nname = \"n{network}\"\ndriver = \"overlay\"\n\
+                "[[network]]\nname = \"n{network}\"\ndriver = \"overlay\"\nvni = 67{network}\n\
                  subnets = [\"10.0.{network}.0/24\"]\n\
                  [[remote]]\nnetwork = \"n{network}\"\npeer = \"b\"\naddress = \"10.0.{network}.2\"\n"
             );

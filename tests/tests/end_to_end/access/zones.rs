@@ -65,19 +65,18 @@ fn the_internet_excludes_the_lans_public_prefix() {
 }
 
 #[test]
-fn a_networks_rule_opens_one_direction_if_it_states_it_and_status_says_so_otherwise() {
-    let testbed = start("--acl 'allow tcp from any port 80'");
+fn a_networks_rule_has_to_state_its_direction_and_opens_only_that() {
+    let testbed = start("--acl 'allow any'");
     let [host] = &testbed.hosts;
     let server = add_endpoint(host, "server", "--address 10.63.0.9");
     let client = add_endpoint(host, "client", "--acl 'allow tcp to server:80 # only this'");
     serve(&server, PORT, 0);
     wait_for_server(&server, (ip("192.0.2.1"), PORT));
     let rule = "allow in tcp from any port 80";
-    let status = || String::from_utf8(host.try_run("heddle status").stdout).unwrap();
-    assert_contains(&Vec::from_iter(status().split_whitespace()).join(" "), rule);
+    let error = host.error_of("heddle network update net --acl 'allow tcp from any port 80'");
+    assert_contains(&Vec::from_iter(error.split_whitespace()).join(" "), rule);
 
     host.run(&format!("heddle network update net --acl '{rule}'"));
     wait_for_denial(host, "server", &server, "192.0.2.1");
     wait_for_server(&client, (ip("10.63.0.9"), PORT));
-    assert!(!status().contains("also allows"));
 }

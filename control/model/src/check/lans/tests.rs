@@ -71,11 +71,7 @@ fn each_missing_line_of_a_link_is_named() {
     assert_fixes(&peer.replace("67", "00"), link, LAN, &["`heddle fingerprint`"]);
     let sa = "\n[[sa]]\npeer = \"b\"\ndirection = \"in\"\nspi = 257\nkey_file = \"/key\"";
     assert_fixes(&format!("{peer}{sa}"), link, LAN, &["[[sa]]"]);
-    for (line, fix) in [
-        ("peers = [\"b\"]", "`peers = [\"b\"]`"),
-        ("vni = 5000", "`vni = 4096`"),
-        ("mtu = 1408", "`mtu = 1408`"),
-    ] {
+    for (line, fix) in [("peers = [\"b\"]", "`peers = [\"b\"]`"), ("mtu = 1408", "`mtu = 1408`")] {
         assert_fixes(&peer, &link.replace(line, ""), LAN, &[fix]);
     }
     let jumbo_underlay = peer.replace("[underlay]", "[underlay]\nmtu = 9000");

@@ -28,6 +28,7 @@ address = "192.0.2.12"
 [[network]]
 name = "web"
 driver = "overlay"
+vni = 4096
 subnets = ["10.0.9.0/24", "fd00:9::/64"]
 dns = { upstreams = ["192.0.2.53", "[2001:db8::53]:5353"] }
 

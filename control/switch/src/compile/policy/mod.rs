@@ -13,6 +13,7 @@ use std::sync::Arc;
 use base::hash::fnv1a;
 use dataplane::ids::SegmentId;
 use model::access::Member;
+use model::check::PolicyOwner;
 use model::objects::{Change, Endpoint, Model, Network};
 use pipelines::tables::policy::{Binding, Mode, Policy, Rules};
 use pipelines::tables::{Features, Role, Tables};
@@ -96,9 +97,8 @@ impl<'a> Compiler<'a> {
 
     fn put_network(&mut self, network: &Network) {
         let old_rules = self.tables.rules.row(network.id.index()).cloned().flatten();
-        let policy =
-            self.model.network_policy(&network.spec.name).filter(|policy| policy.rules.is_some());
-        let rules = policy.map(|policy| {
+        let policy = self.network_policy(network).filter(|policy| policy.rules.is_some());
+        let rules = policy.as_ref().map(|policy| {
             let rules = rule::classify(old_rules.as_ref(), self.model, network, policy, false);
             // Each endpoint with such conditions has its own. Without a project, these match no
             // service.
@@ -140,18 +140,24 @@ impl<'a> Compiler<'a> {
             binding.is_published =
                 self.model.backed_here(endpoint).any(|service| service.spec.is_published());
         }
-        let own_policy = &policy.endpoint.unwrap_or_default();
+        let owner = PolicyOwner::EndpointIn(&network.spec.name);
+        let own_policy = &self.model.enforced_policy(owner, &policy.endpoint.unwrap_or_default());
         let old_rules =
             self.tables.port(endpoint.id).policy.as_ref().and_then(|old| old.rules.as_ref());
         let rules = rule::classify(old_rules, self.model, network, own_policy, true);
         Some(rule::bind(&rules, &mut self.sets, network, own_policy, project, binding))
     }
 
-    fn network_acl(&mut self, network: &Network, project: Option<&'a str>) -> Option<Arc<Rules>> {
+    fn network_policy(&self, network: &Network) -> Option<Arc<config::policy::Policy>> {
         let policy = self.model.network_policy(&network.spec.name)?;
+        Some(self.model.enforced_policy(PolicyOwner::Network(&network.spec), policy))
+    }
+
+    fn network_acl(&mut self, network: &Network, project: Option<&'a str>) -> Option<Arc<Rules>> {
         // In the removal phase of a plan, the tables may still have the network's previous rules.
         let key = (network.id, project);
         if !self.network_acls.contains_key(&key) {
+            let policy = &self.network_policy(network)?;
             self.put_network(network);
             let rules = self.tables.rules.row(network.id.index())?.as_ref()?;
             let rules =

@@ -16,7 +16,7 @@ fn config(directory: &Path, sas: &[(&str, u32)]) -> Configuration {
     let mut text = String::from(
         "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
          [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
-         [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\
+         [[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 4096\nsubnets = [\"10.0.9.0/24\"]\n\
          encrypted = true\n\
          [[remote]]\nnetwork = \"web\"\npeer = \"b\"\naddress = \"10.0.9.70\"\n",
     );

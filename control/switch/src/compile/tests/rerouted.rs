@@ -13,7 +13,7 @@ fn tunnel_headers_are_updated_when_next_hops_are_resolved() {
     let text = "[underlay]\ndevice = \"eth0\"\naddress = \"2001:db8::11\"\n\
                 [[peer]]\nname = \"b\"\naddress = \"2001:db8::12\"\n\
                 [[peer]]\nname = \"c\"\naddress = \"2001:db8::13\"\n\
-                [[network]]\nname = \"web\"\ndriver = \"overlay\"\n";
+                [[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 4096\n";
     let inventory = inventory_of(text);
     let model = inventory.objects();
     let (b, c) = (model.peers["b"].id, model.peers["c"].id);

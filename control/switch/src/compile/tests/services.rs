@@ -12,6 +12,7 @@ address = \"192.0.2.12\"
 [[network]]
 name = \"web\"
 driver = \"overlay\"
+vni = 4096
 subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]
 [[service]]
 name = \"frontend\"
@@ -94,4 +95,19 @@ fn service_pointer(tables: &Tables) -> Option<usize> {
     let services = tables.segments.iter().find_map(|row| row.services.as_ref())?;
     let (_, service) = services.all().next()?;
     Some(Arc::as_ptr(service).addr())
+}
+
+#[test]
+fn a_published_port_shares_its_network_only_with_members_of_the_cluster() {
+    let text = WEB_CONFIG.replace("{ target = 80 }", "{ target = 80, published = 8080 }");
+    let mut switch = TestSwitch::new(0);
+    switch.apply_desired(&parse_desired(&text), 1);
+    let model = switch.inventory.objects();
+    for is_member in [false, true] {
+        let mut paths = PeerPaths::default();
+        paths.cluster_peers.extend(is_member.then(|| "b".to_owned()));
+        let tables = compile_all(model, &paths, 0);
+        let Role::Tunnel(tunnel) = &tables.port(model.peers["b"].id).role else { panic!() };
+        assert_eq!(tunnel.networks.len(), usize::from(is_member));
+    }
 }

@@ -10,9 +10,10 @@ use super::*;
 
 const CONFIG: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"file\"\naddress = \"192.0.2.9\"\n\
-                    [[network]]\nname = \"n0\"\ndriver = \"overlay\"\n\
+                    [[network]]\nname = \"n0\"\ndriver = \"overlay\"\nvni = 4096\n\
                     subnets = [\"10.0.9.0/28\", \"fd00:9::/64\"]\n\
-                    [[network]]\nname = \"n1\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\
+                    [[network]]\nname = \"n1\"\ndriver = \"overlay\"\nvni = 4097\n\
+                    subnets = [\"10.0.9.0/24\"]\n\
                     [[network]]\nname = \"b0\"\ndriver = \"bridge\"\n\
                     subnets = [\"10.0.9.0/28\", \"10.1.0.0/24\", \"fd00:9::/64\"]\n\
                     [[network]]\nname = \"b1\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/28\"]\n\
