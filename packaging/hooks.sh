@@ -7,6 +7,7 @@ plugin_state=/var/lib/heddle/swarm
 # The groups for full and for read-only API access.
 groups="heddle heddle-view"
 packaged_program=/usr/bin/heddle
+config=/etc/heddle/heddle.toml
 # What `heddle setup` installs on a host without the package, and its list of those files.
 local_program=/usr/local/bin/heddle
 setup_record=/usr/local/lib/heddle/installed.json
@@ -26,12 +27,25 @@ after_installation() {
     has_systemd || return 0
     systemctl --system daemon-reload >/dev/null || true
     if systemctl --quiet is-active heddle.service; then
-        # A hot restart loses no packet. If the new version refuses it, a full restart might fail too.
-        heddle upgrade >/dev/null ||
-            echo "heddle: the old version keeps running until 'heddle upgrade' or 'systemctl restart heddle'" >&2
+        upgrade_daemon
     elif systemctl --quiet is-enabled heddle.service; then
+        [ ! -e $config ] || heddle check --config $config >/dev/null || advise_on_errors
         "$1" start heddle.service >/dev/null || true
     fi
+}
+
+# A hot restart loses no packet. The new program checks the file first, and names each line that it refuses.
+upgrade_daemon() {
+    if report=$(heddle upgrade); then
+        echo "$report" | sed -n 's/^note:/heddle:/p' >&2
+    else
+        echo "heddle: the old version keeps running until 'heddle upgrade' or 'systemctl restart heddle'" >&2
+        [ ! -e $config ] || heddle check --config $config >/dev/null 2>&1 || advise_on_errors
+    fi
+}
+
+advise_on_errors() {
+    echo "heddle: correct $config. Until then, a start closes what has an invalid rule or lacks its 'vni', and 'heddle status' names it" >&2
 }
 
 # The files of `heddle setup` would hide the package's. This removes those in its record, and upgrades a running daemon.
