@@ -23,6 +23,14 @@ pub(crate) struct Mismatch {
     requested: String,
 }
 
+/// An existing network does not enforce the requested access rules.
+#[derive(Debug, PartialEq, Error)]
+#[error(
+    "network `{name}` is in use, and its `{key}` is {actual}, not {requested}; set that with `heddle network update {name}`, or stop the network's containers and run `heddle network rm {name}`",
+    name = .0.name, key = .0.key, actual = .0.actual, requested = .0.requested
+)]
+pub(crate) struct RulesDiffer(Mismatch);
+
 /// Sets the gateway addresses of a new network, unless they are already configured. In a network
 /// with a parent device they belong to the LAN's routers, and become reserved addresses instead, as
 /// they do in the subnets of `no_gateway`.
@@ -84,6 +92,21 @@ pub(crate) fn is_managed(network: &Network) -> bool {
     network.keys.get("manage_devices") != Some(&Value::Bool(false))
 }
 
+/// Checks that an existing network enforces the requested rules, and the anti-spoofing on which
+/// rules rely.
+pub(crate) fn check_rules(network: &Network, requested: &Keys) -> Result<(), RulesDiffer> {
+    let mut required = requested.clone();
+    required.retain(|key, value| {
+        crate::acl::OPTIONS.contains(&key.as_str())
+            || key == "acl_scope"
+            || key == "anti_spoof" && *value == true
+    });
+    if required.contains_key("acl") {
+        required.entry("acl_audit").or_insert(false.into());
+    }
+    check_matches(network, &required).map_err(RulesDiffer)
+}
+
 /// Keeps only the requested settings that matter for security (`encrypted`, `internal`,
 /// `isolated`). An existing network may differ in all others, for example after
 /// `heddle network update`.
@@ -116,7 +139,8 @@ pub(crate) fn check_matches(network: &Network, requested: &Keys) -> Result<(), M
 /// and reserved addresses than requested.
 fn setting_matches(network: &Keys, key: &str, value: &Value) -> bool {
     let actual = network.get(key).unwrap_or(&Value::Bool(false));
-    if actual == value || *value == "auto" || *value == json!([]) {
+    // An empty list of rules denies everything, and any other empty list asks for nothing.
+    if actual == value || *value == "auto" || *value == json!([]) && key != "acl" {
         return true;
     }
     if key == "subnets" && value.is_array() {
@@ -163,6 +187,7 @@ mod tests {
             (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
             (json!({ "reserved": { "router": "10.67.0.7" } }), "`reserved` is {"),
             (json!({ "colour": "red" }), "`colour` is not set"),
+            (json!({ "acl": [] }), "`acl` is not set"),
         ] {
             let error = check_request(requested).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");

@@ -50,6 +50,32 @@ pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words:
 }
 
 #[test]
+fn rules_that_would_not_be_enforced_are_refused() {
+    let (testbed, runtime) = start();
+    let [first, second] = ["first", "second"].map(|name| testbed.add_namespace(name));
+    runtime.run("ADD", &first, &cni_config(&testbed, json!({}))).unwrap();
+    let misspelt = json!({ "args": { "heddle": { "acls": "deny any" } } });
+    for (keys, code, advice) in [
+        (json!({ "acl": ["deny any"] }), 7, "heddle network update pods"),
+        (json!({ "acl": [] }), 7, "heddle network update pods"),
+        (json!({ "dns_filter": true }), 7, "`dns_filter`"),
+        (json!({ "isGateway": true, "heddle.acl": "deny any" }), 2, "write `acl`"),
+        (misspelt.clone(), 2, "write `args.heddle.acl`"),
+    ] {
+        assert_error(runtime.run("ADD", &second, &cni_config(&testbed, keys)), code, &[advice]);
+    }
+    let mut variables = Runtime::cni_variables("ADD", "second", second.path(), DEVICE);
+    variables.push(("CNI_ARGS", "K8S_POD_NAME=a;HEDDLE_ACL=allow tcp;deny any"));
+    assert_error(runtime.call(&variables, &cni_config(&testbed, json!({}))), 4, &["line breaks"]);
+
+    testbed.on(0).update("networks", "pods", &json!({ "acl": "deny any" })).unwrap();
+    let ruled = cni_config(&testbed, json!({ "acl": ["deny any"] }));
+    runtime.run("ADD", &second, &ruled).unwrap();
+    runtime.run("DEL", &first, &cni_config(&testbed, misspelt)).unwrap();
+    assert!(first.netlink(|netlink| netlink.link(DEVICE)).unwrap().is_none());
+}
+
+#[test]
 fn the_runtimes_arguments_carry_access_rules() {
     let (testbed, runtime) = start();
     let [client, job, server] = ["client", "job", "server"].map(|name| testbed.add_namespace(name));

@@ -1,9 +1,8 @@
-//! A container's static addresses and access rules, which a runtime passes in `runtimeConfig`,
-//! `args.cni` or `CNI_ARGS`.
+//! A container's static addresses, which a runtime passes in `runtimeConfig`, `args.cni` or
+//! `CNI_ARGS`.
 
 use std::net::IpAddr;
 
-use config::policy::AccessRule;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -74,26 +73,6 @@ impl StaticAddresses {
         self.ips.append(&mut other.ips);
         Self { ips: self.ips, mac: self.mac.or(other.mac) }
     }
-}
-
-/// The endpoint's keys for the access rules in `args.heddle`, or else in `CNI_ARGS`. There,
-/// a semicolon ends the value, so `HEDDLE_ACL` is repeated or has line breaks.
-pub(super) fn rule_keys(config: &Config, cni_args: &str) -> client::objects::Keys {
-    for rule in cni_args.split(';').filter(|part| AccessRule::parse_list(part).is_ok()) {
-        tracing::warn!(
-            rule,
-            "ignoring a rule after `;` in CNI_ARGS; separate rules by line breaks"
-        );
-    }
-    let args = config.others.get("args").and_then(|args| args.get("heddle"));
-    let options = crate::acl::OPTIONS.into_iter().filter_map(|key| {
-        let prefix = format!("HEDDLE_{}=", key.to_ascii_uppercase());
-        let values =
-            Vec::from_iter(cni_args.split(';').filter_map(|pair| pair.strip_prefix(&prefix)));
-        let from_environment = (!values.is_empty()).then(|| values.join(";").into());
-        Some((key, args.and_then(|args| args.get(key)).cloned().or(from_environment)?))
-    });
-    crate::acl::endpoint_keys(options, config::policy::Scope::Container)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::pools::{self, Pool};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
 use super::result::{ContainerSettings, Interface, IpConfig, parse_entries};
 use super::sandbox::Sandbox;
-use super::{dhcp, networks, placeholder};
+use super::{dhcp, networks, placeholder, rules};
 use crate::network::is_managed;
 
 pub(super) fn add(request: &Request) -> Result<Value> {
@@ -162,6 +162,8 @@ fn attach(
         attachments::ports_to_publish(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
         }))?;
+    let cni_args = request.env_var("CNI_ARGS").unwrap_or_default();
+    let rule_keys = rules::endpoint_keys(&request.config, &cni_args)?;
     let lock = client.lock();
     let network = networks::prepare(request, client, allocation)?;
     // No other plugin process changes an overlay, and its addresses may take a while.
@@ -173,7 +175,6 @@ fn attach(
         || !is_managed(&network)
             && !request.network_keys().contains_key("subnets")
             && !allocation.ips.is_empty();
-    let cni_args = request.env_var("CNI_ARGS").unwrap_or_default();
     let static_addresses = StaticAddresses::of(&request.config, &cni_args, &network.subnets);
     let addresses: Vec<String> = match request.ipam_plugin() {
         Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
@@ -205,8 +206,7 @@ fn attach(
         ..EndpointSpec::default()
     };
     let spec = if request.uses_dhcp() { dhcp::without_addresses(spec, &derived_mac) } else { spec };
-    let endpoint =
-        client.attach(&spec, &super::arguments::rule_keys(&request.config, &cni_args))?;
+    let endpoint = client.attach(&spec, &rule_keys)?;
     if is_shared {
         let record = (networks::RECORD_TABLE, name.as_str());
         client.call(async |api| {

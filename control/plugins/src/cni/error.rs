@@ -53,6 +53,12 @@ impl From<client::Error> for CniError {
     }
 }
 
+impl From<crate::acl::Misspelt> for CniError {
+    fn from(error: crate::acl::Misspelt) -> Self {
+        Code::UnsupportedField.error(error)
+    }
+}
+
 impl From<netdev::netlink::Error> for CniError {
     fn from(error: netdev::netlink::Error) -> Self {
         Code::Io.error(error)

@@ -18,6 +18,7 @@ mod pools;
 mod reference_keys;
 mod request;
 mod result;
+mod rules;
 mod sandbox;
 
 use std::env;
@@ -66,6 +67,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
     request.valid_endpoints()?;
     request.reject_unknown_keys()?;
+    rules::endpoint_keys(&request.config, "")?;
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(networks::requested_keys(&request, &ipam)?);

@@ -1,6 +1,7 @@
 //! The netavark plugin, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
 mod create;
+pub mod drop_in;
 mod networks;
 mod options;
 mod ports;
@@ -25,7 +26,7 @@ use super::ipam::{Ip, Route};
 use super::sandbox::Sandbox;
 use super::{pools, read_stdin, result};
 use crate::acl;
-use crate::network::{is_managed, security_keys};
+use crate::network::{check_rules, is_managed, security_keys};
 use create::create;
 use options::{Network, Settings};
 
@@ -117,6 +118,7 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let container: Container = read(text)?;
     container.network.settings(Path::new("/"))?;
+    container.network_options.rule_keys()?;
     container.host_ports()?;
     Ok(())
 }
@@ -139,19 +141,17 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
 
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let options = &container.network_options;
-    let given = options.options.iter().flatten().map(|(key, value)| (key.as_str(), json!(value)));
-    let rules = acl::endpoint_keys(given, config::policy::Scope::Container);
-    for option in
-        options.options.iter().flat_map(BTreeMap::keys).filter(|key| !rules.contains_key(*key))
-    {
-        tracing::warn!(option, "ignoring a container's option: it has no device on the host");
-    }
+    let rules = options.rule_keys()?;
     let settings = container.network.settings(api)?;
     let client = Attachments::connect(&settings.api)?;
     let lock = client.lock();
     let keys = networks::keys_for_creation(&container.network, &settings);
     let required = security_keys(settings.keys.clone());
     let network = networks::find_or_create(&client, &container.network.name, &keys, &required)?;
+    // Podman's options never change, so other rules are the administrator's update.
+    if settings.keys.contains_key("acl") && !network.keys.contains_key("acl") {
+        check_rules(&network, &settings.keys).map_err(|error| Code::InvalidConfig.error(error))?;
+    }
     client.remove_stale(PODMAN_PREFIX)?;
     let host_ports = container.host_ports()?;
     let addresses = choose_addresses(&client, container, &settings, &network)?;
@@ -288,6 +288,30 @@ fn search_domains() -> Vec<String> {
     // Omit the domain `.`, which Podman would interpret as a request for no search domains at all.
     let domains = [SEARCH_DOMAIN].into_iter().chain(host_domains.filter(|domain| *domain != "."));
     domains.map(str::to_owned).collect()
+}
+
+impl NetworkOptions {
+    /// The endpoint's keys for the access rules among a container's options.
+    fn rule_keys(&self) -> Result<objects::Keys> {
+        let options = self.options.iter().flatten().map(|(key, text)| (key.as_str(), json!(text)));
+        let keys = acl::endpoint_keys(options.clone(), config::policy::Scope::Container);
+        for (option, value) in options.filter(|(option, _)| !acl::OPTIONS.contains(option)) {
+            acl::check_spelling(option, &value)?;
+            if keys.contains_key("acl") && (value == "" || option.contains([' ', ':'])) {
+                return Err(Code::UnsupportedField.error(format!(
+                    "heddle has no option `{option}`; a comma ends `acl`, so write a list with spaces, and `;` between rules"
+                )));
+            }
+            if config::PORT.has(option) || option.starts_with("heddle.") {
+                let known = acl::OPTIONS.join("`, `");
+                return Err(Code::UnsupportedField.error(format!(
+                    "heddle has no option `{option}` for a container; there are `{known}`"
+                )));
+            }
+            tracing::warn!(option, "ignoring a container's option: it has no device on the host");
+        }
+        Ok(keys)
+    }
 }
 
 impl Container {

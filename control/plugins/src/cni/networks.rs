@@ -18,7 +18,7 @@ use super::error::{Code, Result};
 use super::ipam::IpamResult;
 use super::reference_keys::unsupported;
 use super::request::Request;
-use crate::network::{check_matches, list, security_keys};
+use crate::network::{check_matches, check_rules, list, security_keys};
 use crate::segment;
 
 /// The table of the daemon's records for this plugin. An endpoint in a shared network has the name
@@ -80,8 +80,11 @@ pub(super) fn prepare(
             None => create(request, client, &keys),
         };
     };
-    match Definition::load(client, &network.name)? {
-        Some(old) if old == Definition::of(&keys) => {}
+    let definition = Definition::load(client, &network.name)?;
+    // The rules of a network that has followed its file differ only by the administrator's change.
+    let has_followed_file = definition == Some(Definition::of(&keys));
+    match definition {
+        _ if has_followed_file => {}
         Some(old) if network.endpoints.is_empty() => {
             network = redefine(client, network, &old, &keys)?
         }
@@ -92,6 +95,9 @@ pub(super) fn prepare(
                 tracing::warn!("{difference}");
             }
         }
+    }
+    if !has_followed_file {
+        check_rules(&network, &keys).map_err(|error| Code::InvalidConfig.error(error))?;
     }
     let required = security_keys(keys.clone());
     check_matches(&network, &required).map_err(|error| Code::InvalidConfig.error(error))?;

@@ -191,6 +191,7 @@ impl Request {
     pub(super) fn reject_unknown_keys(&self) -> Result<()> {
         let keys = self.network_keys();
         for (key, value) in keys.iter().filter(|(key, _)| !NETWORK.has(key)) {
+            crate::acl::check_spelling(key, value)?;
             if self.reference.are_present && NETWORK.nearest(key).is_none() {
                 tracing::warn!(key, "ignoring an unknown key, as the reference plugins do");
                 continue;

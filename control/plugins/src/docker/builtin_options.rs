@@ -55,6 +55,7 @@ pub(super) fn translate_option<'o>(
             && !key.starts_with("com.docker.network.")
             && !key.starts_with("heddle.") =>
         {
+            crate::acl::check_spelling(key, &text.into())?;
             tracing::warn!(option = key, "ignoring a network option of another program");
             Ok(None)
         }

@@ -26,6 +26,8 @@ pub(super) enum OptionError {
         "heddle has no option `{0}` for a container; there are `acl`, `acl_audit`, `dns_filter` and `aliases`"
     )]
     UnknownForContainer(String),
+    #[error(transparent)]
+    Misspelt(#[from] crate::acl::Misspelt),
     #[error("option `{key}` must be {expected}, not `{found}`")]
     Invalid { key: String, expected: &'static str, found: String },
     #[error("option `port` must be tap or veth")]
@@ -374,9 +376,12 @@ pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, Opt
     let is_known = |key: &str| {
         [ALIASES_OPTION, DHCP_SERVER_OPTION].contains(&key) || crate::acl::OPTIONS.contains(&key)
     };
-    for key in others.keys().filter(|key| !key.starts_with(DOCKER_PREFIX) && !is_known(key)) {
+    for (key, value) in others.iter().filter(|(key, _)| !is_known(key)) {
+        crate::acl::check_spelling(key, value)?;
+        if key.starts_with(DOCKER_PREFIX) {
+            continue;
+        }
         if config::PORT.has(key)
-            || crate::acl::is_misspelt(key)
             || key == "alias"
             || config::PORT.nearest(key) == Some(ALIASES_OPTION)
         {
@@ -530,6 +535,7 @@ mod tests {
         for (options, reason) in [
             (json!({ "colour": "red" }), "`colour`"),
             (json!({ "colour": "red" }), "encrypted"),
+            (json!({ "Heddle.acl": "deny any" }), "write `acl`"),
             (json!({ "vni": "many" }), "`vni` must be a number, not `many`"),
             (json!({ &vni_option: "67", "vni": "68" }), "contradict"),
             (json!({ &vni_option: "67,68" }), "one VNI"),
@@ -552,6 +558,8 @@ mod tests {
         assert_eq!(aliases(&container_options("aliases")), Ok(vec!["db", "sql"]));
         assert_eq!(aliases(&container_options("com.docker.network.endpoint.sysctls")), Ok(vec![]));
         assert_eq!(aliases(&container_options("team")), Ok(vec![]));
+        let rules = BTreeMap::from([("com.example.rules".to_owned(), json!("deny any"))]);
+        assert!(matches!(aliases(&rules), Err(OptionError::Misspelt(_))));
         assert!(aliases(&container_options("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

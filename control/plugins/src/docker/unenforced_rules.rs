@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::AsyncClient;
-use config::policy::AccessRule;
 use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
@@ -16,10 +15,12 @@ use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event, Network}
 use super::services::SyncError;
 use super::swarm_objects::Service;
 use super::tasks::ID_LEN as SWARM_ID_LEN;
+use crate::acl;
 
 /// More findings would exceed the API's limit for a request.
 const MAX_REPORTED: usize = 200;
 const MAX_OPTION_CHARS: usize = 40;
+const LABEL_ADVICE: &str = "move them to the driver option `acl` of each of its networks";
 const SWARM_ADVICE: &str = "move the service to a new network with the driver heddle:swarm; a deployment keeps an existing network's driver";
 
 /// An entry of `PUT /v1/unenforced-rules`.
@@ -82,9 +83,13 @@ async fn check_services(engine: &Engine) -> Result<Vec<Finding>, EngineError> {
     };
     let mut findings = Vec::new();
     for service in &services {
+        let container = format!("service {}", service.spec.name.as_deref().unwrap_or_default());
+        for problem in service.spec.labels.iter().flat_map(label_problems) {
+            findings.push(Finding { container: container.clone(), problem, fix: LABEL_ADVICE });
+        }
         for network in overlays.iter().filter(|network| service.has_rules_in(&network.id)) {
             findings.push(Finding {
-                container: format!("service {}", service.spec.name.as_deref().unwrap_or_default()),
+                container: container.clone(),
                 problem: foreign_network_problem(&network.name),
                 fix: SWARM_ADVICE,
             });
@@ -115,11 +120,14 @@ async fn find(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Fin
         let container = container.name.trim_start_matches('/').to_owned();
         findings.push(Finding { container, problem, fix });
     };
+    for problem in label_problems(container.config.labels()) {
+        add(problem, LABEL_ADVICE);
+    }
     let networks = container.network_settings.networks.iter();
     for (network, endpoint) in networks.filter(|(_, endpoint)| !endpoint.id.is_empty()) {
-        for option in misnamed_options(endpoint) {
-            let option = String::from_iter(option.chars().take(MAX_OPTION_CHARS));
-            let option = option.escape_debug();
+        let options = endpoint.driver_opts.iter().flat_map(keys_with_rules);
+        for option in options.filter(|option| *option != "acl") {
+            let option = printable(option);
             let problem =
                 format!("its rules in network {network} are in the unknown option `{option}`");
             add(problem, "name the option `acl`");
@@ -133,14 +141,20 @@ async fn find(engine: &Engine, client: &AsyncClient, id: &str) -> Result<Vec<Fin
     Ok(findings)
 }
 
-/// The options other than `acl` whose values are rules.
-fn misnamed_options(endpoint: &ContainerEndpoint) -> impl Iterator<Item = &String> {
-    let options = endpoint.driver_opts.iter().flatten();
-    let is_misnamed = |key: &str, value: &str| {
-        // A single `allow` or `deny` may be any program's value.
-        key != "acl" && value.trim().contains(' ') && AccessRule::parse_list(value).is_ok()
-    };
-    options.filter(move |(key, value)| is_misnamed(key, value)).map(|(key, _)| key)
+/// The keys whose values are rules.
+fn keys_with_rules(entries: &BTreeMap<String, String>) -> impl Iterator<Item = &String> {
+    entries.iter().filter(|(_, value)| acl::is_rule_list(value)).map(|(key, _)| key)
+}
+
+fn printable(key: &str) -> String {
+    String::from_iter(key.chars().take(MAX_OPTION_CHARS)).escape_debug().to_string()
+}
+
+/// The problem of each label that has rules. A driver never sees labels, so it cannot refuse them.
+fn label_problems(labels: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
+    let with_rules = labels.iter().filter(|(label, value)| acl::is_label_with_rules(label, value));
+    with_rules
+        .map(|(label, _)| format!("nothing enforces the rules in its label `{}`", printable(label)))
 }
 
 /// Whether an endpoint or its network has the option `acl`.

@@ -174,7 +174,8 @@ fn check_mistakes(host: &Machine) {
     for (option, reason) in [
         ("acl=allow tcp to example.org", "domain:example.org"),
         ("acl=allow tcp form api", "`form`"),
-        ("acls=deny any", "acls"),
+        ("acls=deny any", "write `acl`"),
+        ("rules=deny any", "write `acl`"),
         ("dhcp_server=perhaps", "dhcp_server"),
     ] {
         assert_contains(
@@ -202,23 +203,24 @@ fn check_trusted_dhcp_server(host: &Machine) {
 fn check_unenforced_rules(host: &Machine) {
     host.run("docker network create other && docker network create -o 'acl=deny any' ruled");
     let containers = [
-        ("no-driver", "name=other,driver-opt=acl=deny any"),
-        ("by-network", "ruled"),
-        ("misnamed", "name=net,driver-opt=rules=deny any"),
-        ("no-rules", "other"),
+        ("no-driver", "--network 'name=other,driver-opt=acl=deny any'"),
+        ("by-network", "--network ruled"),
+        ("misnamed", "--network 'name=other,driver-opt=rules=deny any'"),
+        ("labelled", "--network net --label 'heddle.acl=deny any'"),
+        ("no-rules", "--network other"),
     ];
-    for (name, network) in containers {
-        host.run(&format!("docker run -d --name {name} --network '{network}' web"));
+    for (name, flags) in containers {
+        host.run(&format!("docker run -d --name {name} {flags} web"));
     }
     let reported = || {
         let status = host.try_run("heddle status | sed -n '/^Needs attention/,$p'").stdout;
         let status = String::from_utf8(status).unwrap();
         containers.map(|(name, _)| status.contains(name))
     };
-    wait_for_eq("`status` names them", &[true, true, true, false], reported);
+    wait_for_eq("`status` names them", &[true, true, true, true, false], reported);
     host.run("grep 'nothing enforces its rules in network other.*no-driver' /var/log/heddle");
-    host.run("docker rm --force no-driver by-network misnamed no-rules");
-    wait_for_eq("`status` forgets them", &[false; 4], reported);
+    host.run("docker rm --force no-driver by-network misnamed labelled no-rules");
+    wait_for_eq("`status` forgets them", &[false; 5], reported);
     host.run("docker network rm other ruled");
 }
 

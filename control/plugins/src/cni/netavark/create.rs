@@ -15,12 +15,19 @@ use super::super::attachments::Attachments;
 use super::super::error::{Code, Result};
 use super::networks;
 use super::options::{DISABLE_DNS_OPTION, Network, Settings, Subnet};
+use crate::acl;
 use crate::network::list;
 
 /// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
 /// DNS.
 pub(super) fn create(api: &Path, mut description: Value) -> Result<Value> {
     let spec = with_dns_options(&mut description)?;
+    for (label, value) in description["labels"].as_object().into_iter().flatten() {
+        if acl::is_label_with_rules(label, value.as_str().unwrap_or_default()) {
+            let message = format!("the label `{label}` sets no rules; write `-o acl=RULES`");
+            return Err(Code::UnsupportedField.error(message));
+        }
+    }
     let settings = spec.settings(api)?;
     let client = Attachments::connect(&settings.api)?;
     let _lock = client.lock();
