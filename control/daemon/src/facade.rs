@@ -51,6 +51,11 @@ impl Daemon {
         self.local.host()
     }
 
+    /// The key `outside.firewall`.
+    pub fn firewall(&self) -> config::Firewall {
+        self.local.config().outside.firewall
+    }
+
     /// The signal for shutdown requests.
     pub fn shutdown_signal(&self) -> Rc<ShutdownSignal> {
         Rc::clone(&self.local.shutdown)

@@ -18,6 +18,8 @@ const MAX_OWNER_SEARCHES: usize = 4;
 /// The maximum number of listeners per service, and of ports per listener, that [`is_port_unused`]
 /// tests with a bind.
 const MAX_BIND_TESTS: usize = 16;
+/// The processes that hold the sockets with which Podman reserves a container's ports.
+const PODMAN_PROGRAMS: [&str; 2] = ["podman", "conmon"];
 
 /// Refuses a service with a published port that a program of this host uses.
 pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
@@ -49,8 +51,12 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
             |port: &&Listener| is_published_at(port, socket) || is_dual_stack(port, socket);
         new_ports.iter().any(collides) && !is_own_socket(socket)
     });
+    let is_reservation = |program: &String| {
+        service.is_podmans() && PODMAN_PROGRAMS.iter().any(|name| program.contains(name))
+    };
     let conflict = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
-        Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
+        let program = socket.owner().filter(|program| !is_reservation(program))?;
+        Some(Error::Occupied { program, port: socket.address.port() })
     });
     conflict.map_or(Ok(()), Err)
 }

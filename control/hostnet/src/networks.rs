@@ -58,6 +58,8 @@ pub struct Forward {
     pub is_floating: bool,
     /// For ports that are published on a floating address alone: their first mesh port.
     pub mesh_port: Option<u16>,
+    /// Whether a container engine binds the ports itself, so that heddle must not.
+    pub is_reserved_by_engine: bool,
 }
 
 impl NetworkDevice {
@@ -184,6 +186,7 @@ impl Forward {
             alternatives: Vec::new(),
             is_floating: false,
             mesh_port: None,
+            is_reserved_by_engine: false,
         }
     }
 

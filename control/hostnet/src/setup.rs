@@ -27,9 +27,9 @@ pub struct HostSetup {
     pub subnets: Vec<RoutedSubnet>,
     /// The routed subnets that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
-    /// The long published port ranges for which the proxy listens only on the first port. nftables
-    /// redirects the other ports to it.
-    pub redirected: Vec<Publication>,
+    /// The published ports for which the proxy has a single socket, each with that socket's port.
+    /// nftables redirects the proxy's clients there.
+    pub redirected: Vec<(Publication, u16)>,
     /// Sockets of local programs at published ports, with their protocols. Their traffic is not
     /// translated.
     pub exempt: Vec<(u8, SocketAddr)>,
@@ -206,14 +206,19 @@ impl HostSetup {
     /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT
     /// cannot serve it.
     pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
-        let range = self.redirected.iter().find(|range| range.contains(protocol, to))?;
-        let proxy_port = *range.ports.start();
+        let &(_, proxy_port) =
+            self.redirected.iter().find(|(range, _)| range.contains(protocol, to))?;
         (proxy_port != to.port() && !self.is_dnat_exempt(protocol, to)).then_some(proxy_port)
     }
 
-    /// The proxy's listening ports for redirected port ranges: the first port of each range.
+    /// The port of the proxy's single socket for a publication, if it is redirected.
+    pub(crate) fn proxy_port_of(&self, publication: &Publication) -> Option<u16> {
+        self.redirected.iter().find(|(range, _)| range == publication).map(|(_, port)| *port)
+    }
+
+    /// The proxy's listening ports for redirected ports.
     pub(crate) fn proxy_ports(&self) -> BTreeSet<u16> {
-        self.redirected.iter().map(|publication| *publication.ports.start()).collect()
+        self.redirected.iter().map(|(_, port)| *port).collect()
     }
 
     /// Whether a local program listens at `to`, which exempts it from DNAT.

@@ -82,7 +82,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     if config.underlay.is_none() {
         print(format!("for overlays, add this to {CONFIG_PATH}:\n{UNDERLAY_TOML}"))?;
     }
-    setup_podman::run(&program)?;
+    setup_podman::run(&program, config.outside.firewall)?;
     if !has_systemd() {
         let is_running = stop::is_running(&config.host.api);
         return print(if is_running { NO_SYSTEMD_RESTART_ADVICE } else { NO_SYSTEMD_ADVICE });

@@ -5,34 +5,27 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use config::Firewall;
 use plugins::cni::netavark::NETWORK_DIRECTORY;
+use plugins::cni::netavark::drop_in::{self, PATH as DROP_IN_FILE, PLUGIN_DIRECTORY};
 
 use super::install::remove_file;
 use super::{Failure, print};
 
-const DROP_IN_FILE: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
-const PLUGIN_DIRECTORY: &str = "/etc/heddle/netavark";
 const PLUGIN_LINK: &str = "/etc/heddle/netavark/heddle";
 /// The oldest supported Podman version: older ones cannot parse `{ append = true }` in the drop-in
 /// file.
 const MIN_VERSION: (u32, u32) = (4, 8);
 
 /// Writes Podman's drop-in file and links the plugin to `program`, if Podman is installed.
-pub(super) fn run(program: &Path) -> Result<(), Failure> {
+pub(super) fn run(program: &Path, firewall: Firewall) -> Result<(), Failure> {
     let Ok(output) = Command::new("podman").arg("--version").output() else { return Ok(()) };
     if parse_version(&String::from_utf8_lossy(&output.stdout)) < Some(MIN_VERSION) {
         let (major, minor) = MIN_VERSION;
         return print(format!("Podman is not configured: heddle needs {major}.{minor} or later"));
     }
     link_plugin(program)?;
-    let text = format!(
-        "# Written by `heddle setup`.\n\
-         [network]\n\
-         netavark_plugin_dirs = [\"{PLUGIN_DIRECTORY}\", {{ append = true }}]\n\
-         [engine]\n\
-         # Otherwise Podman binds the ports that heddle is to publish.\n\
-         enable_port_reservation = false\n"
-    );
+    let text = drop_in::text(firewall);
     // Creates Podman's network directory now, so that the daemon can watch it as soon as it starts.
     fs::create_dir_all(NETWORK_DIRECTORY)
         .map_err(|error| Failure::of_file(Path::new(NETWORK_DIRECTORY), error))?;

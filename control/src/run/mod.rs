@@ -114,6 +114,10 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     };
     let cni = CniConfig::open(path);
     warn_of_file_limit(daemon.switch(), file_limit);
+    // Podman's plugin does not use a second daemon, which has another socket.
+    if daemon.host_config().api == config::HostConfig::default().api {
+        plugins::cni::netavark::drop_in::update(daemon.firewall());
+    }
     let api = ApiServer::start(daemon, api)?;
     let docker = match DockerTasks::open(api.daemon.borrow().host_config(), docker) {
         // The old process has exited, so failing here would stop all forwarding.

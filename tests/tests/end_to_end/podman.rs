@@ -139,12 +139,59 @@ fn containers_and_networks_have_access_rules() {
             "heddle observe --recent --denied | grep '{client} *{server} *80/tcp'"
         ));
     }
-    assert_contains(
-        &podman
-            .host()
-            .error_of("podman run --rm --network 'net:acl=deny form api' busybox hostname"),
-        "`form`",
-    );
+    for (options, reason) in [
+        ("acl=deny form api", "`form`"),
+        ("acls=deny any", "write `acl`"),
+        ("ACL=deny any", "write `acl`"),
+        ("heddle.acl=deny any", "write `acl`"),
+        ("acl=deny any to db,api", "a comma ends `acl`"),
+    ] {
+        let line = format!("podman run --rm --network 'net:{options}' busybox hostname");
+        assert_contains(&podman.host().error_of(&line), reason);
+    }
+    let line = "podman network create -d heddle --label 'heddle.acl=deny any' labelled";
+    assert_contains(&podman.host().error_of(line), "-o acl");
+}
+
+#[test]
+fn podman_reserves_published_ports_in_all_networks() {
+    const DROP_IN: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
+    let podman = Podman::start("heddle");
+    let host = podman.host();
+    let written = podman.run(&format!("cat {DROP_IN}"));
+    // As version 0.6.0 wrote the file.
+    podman.run(&format!(
+        "printf '%s\\n' '# Otherwise Podman binds the ports that heddle is to publish.' \
+         'enable_port_reservation = false' >> {DROP_IN} && heddle upgrade"
+    ));
+    assert_eq!(podman.run(&format!("cat {DROP_IN}")), written);
+
+    podman.create_network("net", "");
+    podman.run("podman network create --disable-dns own && echo host > /tmp/index.html");
+    host.spawn("server", "busybox httpd -f -p 8067 -h /tmp");
+    assert_eq!(podman.fetch_from_lan(8067), "host");
+    for network in ["own", "net"] {
+        let line = format!("podman run --rm --network {network} -p 8067:80 busybox hostname");
+        assert_contains(&host.error_of(&line), "address already in use");
+    }
+
+    podman.run_container("web", "--network net -p 8080:80 -p 8090-8091:79-80");
+    for event in
+        ["true", "podman restart web", "heddle upgrade", "systemctl restart heddle.service"]
+    {
+        podman.run(event);
+        assert_eq!(podman.fetch_from_lan(8080), "web", "{event}");
+        // The proxy serves the last two.
+        for server in ["127.0.0.1:8080", "[::1]:8080", "[::1]:8091"] {
+            assert_eq!(host.retry(&format!("curl -gsf -m 3 {server}")), "web", "{event}");
+        }
+    }
+    let own_ports =
+        podman.run("ss -Htlnp | awk '/\"heddle\"/ && $4 ~ /^\\*:/ { print substr($4, 3) }'");
+    assert!(own_ports.lines().count() >= 2, "{own_ports}");
+    for port in own_ports.lines() {
+        podman.testbed.hosts[1].error_of(&format!("curl -sf -m 3 192.0.2.11:{port}"));
+    }
 }
 
 fn check_two_networks(driver: &'static str) {

@@ -87,6 +87,11 @@ impl Service {
         self.ports.iter().any(|port| port.published.is_some())
     }
 
+    /// Whether it publishes ports of a container of Podman, which binds those itself.
+    pub fn is_podmans(&self) -> bool {
+        self.name.starts_with(crate::container::PODMAN_PREFIX)
+    }
+
     /// Stops publishing the listeners that `is_selected` accepts. Their targets stay open at the
     /// virtual IP addresses.
     pub fn unpublish(&mut self, is_selected: impl Fn(&Listener) -> bool) {

@@ -244,7 +244,14 @@ fn internal_client_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
                 publication.overlaps(protocol, (gateway, *publication.ports.start()).into())
                     && (is_bridged || !forward.has_dnat(gateway.is_ipv4()))
             };
-            if let Some(to) = sets.add_ports("proxied", setup.forwards.iter().filter(is_proxied)) {
+            // The input hook sees a redirected port.
+            let ports_of = |Forward { publication, .. }: &Forward| {
+                let proxy_port = setup.proxy_port_of(publication);
+                let other_port = proxy_port.filter(|port| !publication.ports.contains(port));
+                [publication.ports.clone()].into_iter().chain(other_port.map(|port| port..=port))
+            };
+            let ports = setup.forwards.iter().filter(is_proxied).flat_map(ports_of);
+            if let Some(to) = sets.add_port_ranges("proxied", ports.collect()) {
                 let conditions = [Match::Source(to_prefix(subnet)), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Drop).unless(ESTABLISHED));
             }
@@ -286,13 +293,13 @@ fn exemption_rules(setup: &HostSetup) -> impl Iterator<Item = Rule> {
     })
 }
 
-/// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
+/// Redirects the proxy's clients to its socket, where that is not at the published port.
 fn redirect_rules(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
-    let redirected =
-        setup.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
-    for forward @ Forward { publication, .. } in redirected {
-        let (port, last) = publication.ports.clone().into_inner();
+    for forward @ Forward { publication, .. } in &setup.forwards {
+        let Some(port) = setup.proxy_port_of(publication) else { continue };
+        let (first, last) = publication.ports.clone().into_inner();
+        let first = if first == port { first.saturating_add(1) } else { first };
         let serves_family =
             |is_v4: &bool| publication.address.is_none_or(|ip| ip.is_ipv4() == *is_v4);
         let bridge = forward.sockets.iter().find_map(|to| setup.device_of(to.ip()));
@@ -305,7 +312,7 @@ fn redirect_rules(setup: &HostSetup) -> Vec<Rule> {
             let client_matches =
                 if forward.has_dnat(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
             rules.extend(client_matches.into_iter().map(|client| {
-                let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
+                let ports = Match::DestinationPorts(first..=last);
                 let address = match_daddr(publication.address, is_v4);
                 let protocol = publication.protocol;
                 let matches = [address, Match::Protocol(protocol), ports];

@@ -66,6 +66,7 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
             let address = published.address;
             let mut forward =
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
+            forward.is_reserved_by_engine = service.spec.is_podmans();
             for placeholder in std::mem::take(&mut forward.sockets) {
                 let is_v4 = placeholder.is_ipv4();
                 let socket = dnat_socket(model, network, service, listener, is_v4);

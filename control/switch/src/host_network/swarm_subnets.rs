@@ -39,7 +39,9 @@ impl HostNetwork {
         let routed = self.host.route_choice().routed.iter();
         let subnets: Vec<_> =
             routed.filter(|(prefix, name)| self.is_policy_routed(model, name, **prefix)).collect();
-        for Forward { publication, sockets, .. } in &mut forwards {
+        for Forward { publication, sockets, is_reserved_by_engine, .. } in &mut forwards {
+            // Without nftables the proxy needs the port itself, and Podman is set to leave it free.
+            *is_reserved_by_engine &= self.settings.firewall != Firewall::Off;
             let Some(placeholder) = publication.targets.iter().find(|ip| ip.is_ipv4()) else {
                 continue;
             };

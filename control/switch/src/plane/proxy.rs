@@ -185,6 +185,7 @@ async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
     let relay = async {
         let (local, remote) = (client.local_addr()?, client.peer_addr()?);
         let published = backends.published(local, remote).await;
+        let published = published.ok_or(io::ErrorKind::ConnectionRefused)?;
         let targets = backends.of(published);
         let connect = backends.connector.connect_tcp(&targets, backends.option(published, remote));
         let mut server = timeout(CONNECT_TIMEOUT, connect).await??;
@@ -215,7 +216,7 @@ async fn relay_udp_clients(
             result = udp_socket.async_io(Interest::READABLE, receive) => {
                 let Ok((datagram, client)) = result else { continue };
                 let (local, remote) = client.socket_pair(bound_address);
-                let published = backends.published(local, remote).await;
+                let Some(published) = backends.published(local, remote).await else { continue };
                 let target = backends.of(published)[0];
                 let old_queue = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
                 let Some(queue) = old_queue.or_else(|| {

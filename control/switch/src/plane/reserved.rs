@@ -1,6 +1,9 @@
 //! Binds a socket at each published port. The socket keeps local programs from binding the port,
 //! and passes the clients that DNAT cannot serve to the proxy. A program that bound the port first
 //! keeps its traffic.
+//!
+//! Podman binds its containers' ports itself, before or after it asks heddle to publish them. Their
+//! sockets are therefore at ports that the kernel chooses, and nftables redirects the proxy's clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,7 +19,7 @@ use hostnet::{Forward, Publication};
 use netdev::sockopt;
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseaddr};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, listen, socket_with};
 use serde::{Deserialize, Serialize};
 
 use super::proxy::{ProxiedSocket, Proxy, SnatClients};
@@ -66,23 +69,28 @@ pub(super) struct Reservation {
     /// Whether a socket bound to `::` accepts IPv4 as well.
     #[serde(default)]
     is_dual_stack: bool,
+    /// Whether the socket is at a port that the kernel has chosen, in place of that of `address`.
+    #[serde(default)]
+    is_displaced: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProxyConfig {
     /// The DNAT targets of the socket's port, with those of the socket's IP version first.
     targets: Vec<SocketAddr>,
-    /// The long port range that starts at the socket's port.
+    /// The ports that are redirected to the socket.
     range: Option<RangeInclusive<u16>>,
 }
 
 /// A socket that reserves a published port until it is dropped.
 #[derive(Debug)]
 struct ReservedSocket {
-    /// The long port range that starts at the socket's port.
+    /// The ports that are redirected to the socket.
     range: Option<RangeInclusive<u16>>,
     /// Whether the socket still has its initial drop-all BPF filter, and so accepts no clients.
     is_filtered: bool,
+    /// The port that the socket is bound to.
+    port: u16,
     socket: Arc<OwnedFd>,
     proxied_socket: ProxiedSocket,
 }
@@ -123,14 +131,17 @@ impl PortReservations {
         let suffix_len =
             old_list.iter().rev().zip(new_list.iter().rev()).take_while(|(a, b)| a == b).count();
         let changed = new_list[..new_list.len() - suffix_len].iter();
-        let added = changed.filter(|forward| !old_list.contains(forward));
-        let publications: Vec<_> = added.map(|forward| forward.publication.clone()).collect();
-        for Publication { ports, .. } in publications.iter().filter(|new| new.targets.is_empty()) {
+        let added = Vec::from_iter(changed.filter(|forward| !old_list.contains(forward)));
+        let publications = added.iter().map(|forward| &forward.publication);
+        for Publication { ports, .. } in publications.filter(|new| new.targets.is_empty()) {
             tracing::warn!(
                 ?ports,
                 "cannot publish: `outside.subnets` lacks the IP version of the service's backends"
             );
         }
+        // The engine's own socket is no conflict.
+        let unreserved = added.iter().filter(|forward| !forward.is_reserved_by_engine);
+        let publications = Vec::from_iter(unreserved.map(|forward| forward.publication.clone()));
         let has_new_range = publications.iter().any(is_long_range);
         if has_new_range || !self.unbound.is_empty() || !self.conflicts.is_empty() {
             self.scan_conflicts(&publications);
@@ -179,14 +190,18 @@ impl PortReservations {
         sockets.map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
     }
 
-    /// The long published port ranges whose clients nftables redirects to the proxy's socket at the
-    /// first port.
-    pub(crate) fn redirected_ranges(&self) -> Vec<Publication> {
-        let is_bound = |publication: &&Publication| {
-            self.bound.contains_key(&Reservation::of(publication, *publication.ports.start()))
+    /// The published ports whose clients nftables redirects to a single socket of the proxy, each
+    /// with that socket's port.
+    pub(crate) fn redirected_ranges(&self) -> Vec<(Publication, u16)> {
+        let with_port = |forward @ Forward { publication, .. }: &Forward| {
+            let held = self.bound.get(&Reservation::of(forward, *publication.ports.start()))?;
+            Some((publication.clone(), held.port))
         };
-        let long_ranges = self.publications().filter(|publication| is_long_range(publication));
-        long_ranges.filter(is_bound).cloned().collect()
+        self.forwards
+            .iter()
+            .filter(|forward| is_redirected(forward))
+            .filter_map(with_port)
+            .collect()
     }
 
     pub(super) fn duplicate_sockets(
@@ -262,21 +277,28 @@ impl PortReservations {
         let old_socket = index.map(|index| self.inherited_sockets.swap_remove(index).1);
         let is_filtered = old_socket.is_none();
         let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
+        let port = SocketAddr::try_from(getsockname(&*socket)?)?.port();
         let start = || Proxy::start(self.snat_clients.clone());
         let proxy = self.proxy.take().map_or_else(start, Ok)?;
         let proxy = self.proxy.insert(proxy);
         let ProxyConfig { targets, range } = config.clone();
         let proxied_socket =
             proxy.serve(reservation.protocol, Arc::clone(&socket), targets, range.clone())?;
-        Ok(ReservedSocket { range, is_filtered, socket, proxied_socket })
+        Ok(ReservedSocket { range, is_filtered, port, socket, proxied_socket })
     }
 }
 
 impl Reservation {
-    fn of(publication: &Publication, port: u16) -> Self {
-        let Publication { protocol, address: ip, .. } = publication;
+    fn of(forward: &Forward, port: u16) -> Self {
+        let Publication { protocol, address: ip, .. } = &forward.publication;
         let address = SocketAddr::new(ip.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
-        Self { protocol: *protocol, address, is_served: true, is_dual_stack: ip.is_none() }
+        Self {
+            protocol: *protocol,
+            address,
+            is_served: true,
+            is_dual_stack: ip.is_none(),
+            is_displaced: forward.is_reserved_by_engine,
+        }
     }
 
     /// Binds the socket, with a filter that drops everything.
@@ -304,7 +326,11 @@ impl Reservation {
         // Set `SO_REUSEADDR` for TCP, so that old connections in TIME-WAIT do not make the bind
         // fail.
         set_socket_reuseaddr(&socket, is_tcp)?;
-        bind(&socket, &self.address)?;
+        let mut address = self.address;
+        if self.is_displaced {
+            address.set_port(0);
+        }
+        bind(&socket, &address)?;
         if is_tcp {
             listen(&socket, BACKLOG)?;
         }
@@ -315,18 +341,22 @@ impl Reservation {
 /// The sockets that a published port or port range needs.
 fn sockets_of(forward: &Forward) -> impl Iterator<Item = (Reservation, ProxyConfig)> {
     let Forward { publication, sockets, .. } = forward;
-    let socket_count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
+    let socket_count = if is_redirected(forward) { 1 } else { MAX_RESERVED_RANGE };
     let has_proxy = !sockets.is_empty() && publication.protocol != protocol::SCTP;
     let ports = publication.ports.clone().take(socket_count).filter(move |_| has_proxy);
     ports.zip(0..).map(move |(port, offset)| {
         let shift_port =
             |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));
-        let reservation = Reservation::of(publication, port);
+        let reservation = Reservation::of(forward, port);
         let mut targets: Vec<_> = sockets.iter().map(shift_port).collect();
         targets.sort_by_key(|to| to.is_ipv4() != reservation.address.is_ipv4());
-        let range = is_long_range(publication).then(|| publication.ports.clone());
+        let range = is_redirected(forward).then(|| publication.ports.clone());
         (reservation, ProxyConfig { targets, range })
     })
+}
+
+fn is_redirected(forward: &Forward) -> bool {
+    forward.is_reserved_by_engine || is_long_range(&forward.publication)
 }
 
 fn is_long_range(publication: &Publication) -> bool {
@@ -426,7 +456,8 @@ mod tests {
         let socket = foreign_socket.local_addr().unwrap();
         let reservations = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));
         assert_eq!(reservations.duplicate_sockets().count(), 2);
-        assert!(reservations.redirected_ranges().iter().eq(reservations.publications()));
+        let at_first_port = reservations.publications().map(|range| (range.clone(), 1024));
+        assert_eq!(reservations.redirected_ranges(), Vec::from_iter(at_first_port));
         assert!(is_exempt(&reservations, socket));
     }
 }

@@ -1,5 +1,5 @@
-//! Chooses the proxy's backend address for a client. A long port range has one socket, to which
-//! nftables redirects its other ports; conntrack has the client's original destination port.
+//! Chooses the proxy's backend address for a client. A long port range, or one that Podman reserves, has one
+//! socket, to which nftables redirects its ports; conntrack has the client's original destination port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,11 +38,17 @@ pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 
 impl Backends {
-    /// The address that a client has connected to, before a redirect of its port to `local`.
-    pub(super) async fn published(&self, local: SocketAddr, remote: SocketAddr) -> SocketAddr {
-        let Some((ports, original)) = &self.port_range else { return local };
+    /// The address that a client has connected to, before a redirect of its port to `local`. `None`
+    /// if the client has connected to a socket's own port, and that is not published.
+    pub(super) async fn published(
+        &self,
+        local: SocketAddr,
+        remote: SocketAddr,
+    ) -> Option<SocketAddr> {
+        let Some((ports, original)) = &self.port_range else { return Some(local) };
         let port = original.find(self.protocol, [local, remote]).await;
-        port.filter(|port| ports.contains(port)).map_or(local, |port| (local.ip(), port).into())
+        let port = port.into_iter().chain([local.port()]).find(|port| ports.contains(port))?;
+        Some((local.ip(), port).into())
     }
 
     /// The backend addresses for a client of `published`. In a redirected range, their ports are
