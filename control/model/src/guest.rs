@@ -117,9 +117,12 @@ impl Model {
         self.guests().find(|guest| guest.mac == mac && guest.config.network == network)
     }
 
-    /// The [learned addresses](Guest::learned_addresses) of an endpoint.
+    /// The addresses that an endpoint owns, and that heddle has not assigned: a guest's
+    /// [learned ones](Guest::learned_addresses), or a container's `engine_address`.
     pub fn learned_addresses(&self, name: &str) -> impl Iterator<Item = Ipv6Addr> + use<'_> {
-        self.guest(name).into_iter().flat_map(|guest| guest.learned_addresses.iter().copied())
+        let of_guest = self.guest(name).into_iter().flat_map(|guest| &guest.learned_addresses);
+        let of_engine = self.endpoints.get(name).and_then(|endpoint| endpoint.spec.engine_address);
+        of_guest.copied().chain(of_engine)
     }
 
     /// Whether anti-spoofing learns the IPv6 addresses of a network's guests. It does not in an

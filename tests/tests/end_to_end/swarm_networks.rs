@@ -132,6 +132,20 @@ fn check_ipv6([manager, worker]: &[Machine; 2], flags: &str) {
     worker.run("docker exec one busybox httpd -p [::]:82 -h /www");
     let url = format!("http://[{}]:82", address_of(worker, "one", "GlobalIPv6Address"));
     assert!(worker.retry(&format!("docker exec two wget -qO- {url}")).starts_with("one "));
+    check_anti_spoofing(worker);
+}
+
+/// The container `two` gets no reply from `one` at an address that is not its own.
+fn check_anti_spoofing(host: &Machine) {
+    let inside = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' two)";
+    for (key, flags) in [("IPAddress", ""), ("GlobalIPv6Address", "nodad")] {
+        let target = address_of(host, "one", key);
+        let forged =
+            format!("{}99", target.trim_end_matches(|digit: char| digit.is_ascii_hexdigit()));
+        host.run(&format!("{inside} ip address add {forged} dev eth0 {flags}"));
+        host.error_of(&format!("{inside} ping -c 1 -W 1 -I {forged} {target}"));
+        host.run(&format!("{inside} ip address del {forged} dev eth0"));
+    }
 }
 
 /// Engine 29 hides a network until it is allocated, so that must not wait for heddle's cluster.

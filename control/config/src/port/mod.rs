@@ -12,7 +12,7 @@ pub(crate) mod selectors;
 mod vhost_user;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -90,6 +90,8 @@ pub struct PortConfig {
     pub container: Option<Arc<Container>>,
     /// Whether `host.cluster_dns` applies to the container. Only the API sets it.
     pub cluster_dns: bool,
+    /// The container's IPv6 address from a prefix that only its engine knows. Only the API sets it.
+    pub engine_address: Option<Ipv6Addr>,
 }
 
 /// An address of a port, with or without the length of its subnet's prefix.
@@ -143,7 +145,8 @@ impl PortConfig {
         let selectors = Selectors::read(fields);
         let container = fields.table(ApiKeys::container, Container::read).map(Arc::new);
         let cluster_dns = fields.get(ApiKeys::cluster_dns);
-        Some(Self { selectors, container, cluster_dns, ..Self::read(fields)? })
+        let engine_address = fields.explicit(ApiKeys::engine_address);
+        Some(Self { selectors, container, cluster_dns, engine_address, ..Self::read(fields)? })
     }
 
     /// Reads the keys that every kind of port has.
@@ -180,6 +183,7 @@ impl PortConfig {
             selectors: Selectors::default(),
             container: None,
             cluster_dns: false,
+            engine_address: None,
         }
     }
 
@@ -227,6 +231,7 @@ impl PortConfig {
             selectors: self.selectors.clone(),
             container: self.container.clone(),
             cluster_dns: self.cluster_dns,
+            engine_address: self.engine_address,
             ..new.clone()
         };
         with_old_keys == *self

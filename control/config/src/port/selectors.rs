@@ -1,6 +1,8 @@
 //! The selectors of an endpoint: the labels of its container, by which services choose their
 //! backends.
 
+use std::net::Ipv6Addr;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -8,7 +10,7 @@ use super::PortConfig;
 use super::container::{CONTAINER, Container};
 use super::keys::PORT;
 use crate::container::is_label;
-use crate::document::values::{BOOLEAN, is_name, parse_string};
+use crate::document::values::{BOOLEAN, is_name, parse, parse_string};
 use crate::document::{Fields, Format, Node, Table, keys, list, table};
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
@@ -35,6 +37,9 @@ keys! {
     /// Whether `host.cluster_dns` applies to the container.
     cluster_dns: bool = BOOLEAN, default: false,
         json: Self::cluster_dns.unless_default(port.cluster_dns);
+    /// An IPv6 address that the container's engine has assigned from a prefix of its own, outside
+    /// the network's subnets. The endpoint may use it towards the endpoints of its host.
+    engine_address: Ipv6Addr = ENGINE_ADDRESS, json: text::opt_string(port.engine_address);
 }
 
 impl Selectors {
@@ -67,6 +72,11 @@ const ENDPOINT_KEYS: [KeySpec; PORT.keys.len() + API_KEYS.keys.len()] = {
     api_keys.copy_from_slice(API_KEYS.keys);
     keys
 };
+
+const ENGINE_ADDRESS: Format<Ipv6Addr> =
+    Format::new(Shape::text("an IPv6 address", "fd00:9::65", "^[0-9A-Fa-f.:]+$"), |node| {
+        parse(node, "an IPv6 address such as \"fd00:9::65\"")
+    });
 
 const SELECTOR: Format<String> = Format::new(
     Shape::text("a selector", "web.app._label", "^[0-9A-Za-z][0-9A-Za-z_.-]{0,55}\\._label$"),

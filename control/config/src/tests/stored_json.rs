@@ -84,6 +84,7 @@ fn port_json_has_the_keys_of_its_kind() {
         }),
         json!({
             "kind": "memory", "selectors": ["web.app._label"], "cluster_dns": true,
+            "engine_address": "fd00:67::2",
             "acl": ["reject any"], "acl_scope": "container", "acl_audit": true, "dns_filter": false,
         }),
     ] {

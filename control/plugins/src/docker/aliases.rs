@@ -3,6 +3,7 @@
 //! engine's events.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use super::engine_objects::{
 use super::identity::{self, Evidence, Identity, Labels};
 use super::remembered_rules::RememberedRules;
 use super::services::SyncError;
+use super::swarm_options::engine_address_key;
 use super::tasks::ID_LEN as SWARM_ID_LEN;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
@@ -73,10 +75,10 @@ impl<'a> Describer<'a> {
         Self { engine, driver: None, client, remembered_rules }
     }
 
-    /// Describes all containers, and then each one that is created, connected or renamed, until the
-    /// engine ends the stream.
+    /// Describes all containers, and then each one that is created, connected, disconnected or
+    /// renamed, until the engine ends the stream.
     pub(super) async fn run(self) -> Result<(), SyncError> {
-        let actions = ["create", "connect", "rename", "destroy"];
+        let actions = ["create", "connect", "disconnect", "rename", "destroy"];
         let filters = json!({ "type": ["container", "network"], "event": actions });
         let mut events = self.engine.events(&filters).await?;
         let mut ids = self.list_containers().await?;
@@ -92,7 +94,9 @@ impl<'a> Describer<'a> {
             ids.clear();
             for Event { action, mut actor } in batch {
                 match (&*action, self.remembered_rules) {
-                    ("connect", _) => ids.extend(actor.attributes.remove("container")),
+                    ("connect" | "disconnect", _) => {
+                        ids.extend(actor.attributes.remove("container"))
+                    }
                     ("destroy", Some(rules)) => rules.retain(|id| id != actor.id),
                     ("destroy", None) => {}
                     _ => _ = ids.insert(actor.id),
@@ -301,8 +305,16 @@ impl<'a> Describer<'a> {
         if self.driver.is_some() {
             patch.insert("aliases".to_owned(), json!(aliases));
         }
+        patch.extend(unlisted_address(endpoint, current).map(engine_address_key));
         patch
     }
+}
+
+/// A container's IPv6 address, if its endpoint has none. Versions up to 0.6.0 created such endpoints
+/// without `engine_address`.
+fn unlisted_address(endpoint: &ContainerEndpoint, current: &Value) -> Option<IpAddr> {
+    let mut listed = current["address"].as_array()?.iter().filter_map(Value::as_str);
+    endpoint.ipv6_address.parse().ok().filter(|_| !listed.any(|address| address.contains(':')))
 }
 
 fn endpoint_path(endpoint: &ContainerEndpoint) -> String {

@@ -11,6 +11,7 @@ use super::orphans::is_unattached;
 use super::reply::{CreatedEndpoint, CreatedInterface, JoinReply, StaticRoute};
 use super::state::Entry;
 use super::swarm::Scope;
+use super::swarm_options::engine_address_key;
 use super::{ifname, options};
 use crate::publish;
 
@@ -28,12 +29,13 @@ impl Driver {
         self.prepare_network(&request.network).await?;
         self.restore_entry(&request.network, &nets)?;
         let entry = self.network_entry(request)?;
+        let mut engine_address = None;
         if self.scope == Scope::Swarm && !address_v6.is_empty() {
             // In a network without an IPv6 subnet, the address is from a prefix that only this
             // engine knows.
             let subnets = self.api().await.network(&entry.name).await?.unwrap_or_default().subnets;
             let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
-            nets.retain(|net| has_ipv6 || net.addr().is_ipv4());
+            engine_address = nets.pop_if(|net| !has_ipv6 && net.addr().is_ipv6());
         }
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
@@ -42,6 +44,7 @@ impl Driver {
             rules = self.waiting_keys(&request.network, &entry.name).await?;
         }
         rules.extend(driver_options.map(options::dhcp_server_key).transpose()?.flatten());
+        rules.extend(engine_address.map(|net| engine_address_key(net.addr())));
         let device = device_name(&request.endpoint);
         let spec = EndpointSpec {
             name: &name,

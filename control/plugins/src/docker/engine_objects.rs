@@ -141,8 +141,6 @@ pub(super) struct Network {
     pub(super) driver: String,
     pub(super) internal: bool,
     pub(super) options: Option<NetworkOptions>,
-    #[serde(rename = "EnableIPv6")]
-    pub(super) has_ipv6: bool,
 }
 
 impl Network {
@@ -201,7 +199,6 @@ pub(super) struct NetworkOptions {
     /// The name of heddle's network, as returned by `AllocateNetwork`.
     pub(super) name: Option<String>,
     pub(super) acl: Option<String>,
-    pub(super) anti_spoof: Option<String>,
     pub(super) host_route: Option<String>,
 }
 
@@ -251,6 +248,8 @@ pub(super) struct ContainerEndpoint {
     /// the list of containers.
     pub(super) aliases: Option<Vec<String>>,
     pub(super) mac_address: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    pub(super) ipv6_address: String,
     pub(super) driver_opts: Option<BTreeMap<String, String>>,
 }
 

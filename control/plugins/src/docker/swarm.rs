@@ -16,7 +16,7 @@ use super::managed::EXPECT_CLUSTER_VAR;
 use super::message::{CreateNetwork, NetworkRequest};
 use super::reply::AllocatedNetwork;
 use super::state::Entry;
-use super::swarm_options::{self, LateSettings, Options};
+use super::swarm_options::{self, Options, internal_patch};
 use super::{allocation_errors, options, swarm_api};
 
 /// The scope of the driver's networks.
@@ -228,12 +228,9 @@ impl Driver {
     /// Records the heddle network that backs a swarm network on this node. A host outside a cluster
     /// also creates that network.
     pub(super) async fn create_swarm_network(&self, mut request: CreateNetwork) -> Result<()> {
-        let mut admits_ipv6 = request.v6.iter().flatten().next().is_some();
         if let Some(generic_options) = request.options.get_mut(options::GENERIC_OPTIONS_KEY) {
             let params: Option<Options> = serde_json::from_value(generic_options.take())?;
-            let params = params.unwrap_or_default();
-            admits_ipv6 &= !params.contains_key("anti_spoof");
-            *generic_options = swarm_options::network_options(params);
+            *generic_options = swarm_options::network_options(params.unwrap_or_default());
         }
         let request = &request;
         let requested = options::parse_network(request)?;
@@ -254,38 +251,29 @@ impl Driver {
         if requested.encrypted && !existing.encrypted {
             return Err(DriverError::NameConflict(name));
         }
-        let settings = LateSettings { is_internal: requested.internal, admits_ipv6 };
-        self.apply_late_settings(existing, settings).await?;
+        let patch = internal_patch(requested.internal, &existing);
+        if !patch.is_empty() {
+            self.make_internal(&name, &patch).await?;
+        }
         if self.state.find(&request.network) != Some(owned_entry) {
             self.state.write(&request.network, Some(entry))?;
         }
         Ok(())
     }
 
-    /// Returns when this host's network has `settings`, so that they apply to a container's first
+    /// Returns when this host's network is internal, so that this applies to a container's first
     /// packet. If this host may not change the network, a manager does.
-    async fn apply_late_settings(
-        &self,
-        mut network: Network,
-        settings: LateSettings,
-    ) -> Result<()> {
-        let name = network.name.clone();
+    async fn make_internal(&self, name: &str, patch: &Keys) -> Result<()> {
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
-        if !settings.patch(&network).is_empty() {
-            self.try_update(&name, &settings.patch(&network)).await;
-        }
-        while !settings.patch(&network).is_empty() && Instant::now() < deadline {
+        self.try_update(name, patch).await;
+        while Instant::now() < deadline {
+            let network = self.api().await.network(name).await?;
+            if network.ok_or_else(|| DriverError::NetworkGone(name.to_owned()))?.internal {
+                return Ok(());
+            }
             tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
-            let current = self.api().await.network(&name).await?;
-            network = current.ok_or_else(|| DriverError::NetworkGone(name.clone()))?;
         }
-        if settings.is_internal && !network.internal {
-            return Err(DriverError::SwarmInternal(name));
-        }
-        if !settings.patch(&network).is_empty() {
-            tracing::warn!(name, "the network drops IPv6: create it with `--opt anti_spoof=false`");
-        }
-        Ok(())
+        Err(DriverError::SwarmInternal(name.to_owned()))
     }
 
     /// The recorded reason why this node has failed to join heddle's cluster; `None` if there is

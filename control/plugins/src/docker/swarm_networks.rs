@@ -14,7 +14,7 @@ use super::builtin_options::flag;
 use super::driver::object_name;
 use super::engine::Engine;
 use super::engine_objects::Network;
-use super::swarm_options::{HOST_ROUTE_OPTION, LateSettings};
+use super::swarm_options::{HOST_ROUTE_OPTION, internal_patch};
 
 /// How long a network must be missing from the list before it is removed. When its request to the
 /// leader fails, the engine lists only its local networks and reports no error.
@@ -143,9 +143,7 @@ impl SwarmNetworks {
     async fn update(&self, swarm: &str, listed: &Network, name: &str) -> Result<(), client::Error> {
         let Some(network) = self.client.network(name).await? else { return Ok(()) };
         let options = listed.options.as_ref();
-        let admits_ipv6 =
-            listed.has_ipv6 && options.is_none_or(|options| options.anti_spoof.is_none());
-        let settings = LateSettings { is_internal: listed.internal, admits_ipv6 }.patch(&network);
+        let settings = internal_patch(listed.internal, &network);
         let host_route = options.and_then(|options| options.host_route.as_deref());
         let asks_for_route =
             host_route.is_some_and(|text| flag(HOST_ROUTE_OPTION, text) == Ok(true));

@@ -2,6 +2,7 @@
 //! `libnetwork/drivers/overlay`), where that differs from the drivers of local networks.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use client::objects::{Keys, Network};
 use dataplane::ids::Mtu;
@@ -25,30 +26,18 @@ const VNI_LIST_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// A swarm network's options, by name.
 pub(super) type Options = BTreeMap<String, Value>;
 
-/// What the swarm requires of a network without telling the driver at its allocation.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct LateSettings {
-    pub(super) is_internal: bool,
-    /// Whether engines give containers IPv6 addresses, and no option decides on anti-spoofing.
-    pub(super) admits_ipv6: bool,
+/// The change that makes `network` internal, if the swarm requires that. The swarm does not tell the
+/// driver at the network's allocation.
+pub(super) fn internal_patch(is_internal: bool, network: &Network) -> Keys {
+    Keys::from_iter(
+        (is_internal && !network.internal).then(|| ("internal".to_owned(), true.into())),
+    )
 }
 
-impl LateSettings {
-    /// The changes that `network` needs.
-    pub(super) fn patch(self, network: &Network) -> Keys {
-        let mut patch = Keys::new();
-        if self.is_internal && !network.internal {
-            patch.insert("internal".to_owned(), true.into());
-        }
-        // Without an IPv6 subnet, each engine uses a prefix of its own. The network cannot have
-        // those addresses, and would drop them.
-        let has_ipv6_subnet = network.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
-        let has_anti_spoof = network.keys.get("anti_spoof") != Some(&Value::Bool(false));
-        if self.admits_ipv6 && !has_ipv6_subnet && has_anti_spoof {
-            patch.insert("anti_spoof".to_owned(), false.into());
-        }
-        patch
-    }
+/// The endpoint's key for a container's IPv6 address in a network without an IPv6 subnet. Each
+/// engine then assigns addresses from a prefix of its own.
+pub(super) fn engine_address_key(address: IpAddr) -> (String, Value) {
+    ("engine_address".to_owned(), address.to_string().into())
 }
 
 /// Rewrites the overlay driver's options as heddle's own, which the plugins of all versions read
