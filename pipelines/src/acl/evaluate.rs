@@ -100,6 +100,12 @@ impl<'t> Acls<'t> {
             .is_some_and(|binding| binding.mode == Mode::Enforce && binding.owner.is_some())
     }
 
+    /// Whether the sender of every untracked packet counts as the flow's initiator.
+    pub(super) fn needs_tracked_flows(self) -> bool {
+        self.binding()
+            .is_some_and(|binding| binding.mode == Mode::Enforce && binding.needs_tracked_flows)
+    }
+
     /// The version of both ACLs, as conntrack entries record it.
     #[inline(always)]
     pub(super) fn version(self) -> Version {

@@ -65,7 +65,11 @@ pub(super) fn track_flow<T: Trace>(
         None if direction == Direction::Sent && acls.is_strict() => (true, None),
         // The roles of a mid-stream TCP segment without a conntrack entry are guessed, unless it is
         // from a proxy.
-        None if protocol == protocol::TCP && !is_syn && packet.client.is_none() => {
+        None if protocol == protocol::TCP
+            && !is_syn
+            && packet.client.is_none()
+            && !acls.needs_tracked_flows() =>
+        {
             (likely_roles(&ends).1, None)
         }
         _ => (true, None),

@@ -1,5 +1,6 @@
 //! ACLs, port mirroring and DSCP marking, with the kernel's TCP and ping.
 
+use rustix::net::{AddressFamily, SocketType, ipproto};
 use tests::prelude::*;
 use tests::raw::Frame;
 
@@ -56,6 +57,28 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     testbed.reload(plan(""));
     // The connection resumes, because the kernel retransmits the segments that the ACL dropped.
     wait_until("the connection resumes", || is_echoed(&mut outbound));
+}
+
+#[test]
+fn an_untracked_segment_is_no_reply_in_either_direction() {
+    const ACK: u8 = 0x10;
+    let testbed =
+        Testbed::start(plan("acl = [\"allow tcp to b port 22\", \"allow tcp from b port 23\"]"));
+    let open_raw = || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
+    for (from, to, server_port, open_port) in [("b", "a", 22, 23), ("a", "b", 23, 22)] {
+        let [sender, receiver] =
+            [from, to].map(|port| UdpSocket::from(testbed.netns(port).inside(open_raw)));
+        for (source_port, destination_port) in [(server_port, 99), (67, open_port)] {
+            let mut segment = [0; 20];
+            (segment[1], segment[3], segment[12], segment[13]) =
+                (source_port, destination_port, 0x50, ACK);
+            sender.send_to(&segment, (testbed.address(to, V4), 0)).unwrap();
+        }
+        let mut packet = [0; 40];
+        receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
+        receiver.recv(&mut packet).unwrap();
+        assert_eq!(packet[23], open_port, "only the second segment from {from} passes");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Recovers open TCP connections from the endpoints' own sockets, if a start finds no conntrack
 //! table. Versions before 0.3.0 leave none.
 //!
-//! Without an entry, an ACL would take the end with the higher port for the initiator, and a
+//! Without an entry, an ACL would take the next segment's sender for the initiator, and a
 //! backend's segment would reach its client untranslated, which resets the connection.
 
 use base::host_listeners::{TcpConnection, tcp_connections};

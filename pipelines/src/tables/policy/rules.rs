@@ -46,6 +46,10 @@ pub struct Binding {
     pub lookups: Option<Arc<PendingLookups>>,
     /// Whether an outgoing connection that only the final denial matches is rejected.
     pub rejects_outgoing: bool,
+    /// Whether only a tracked flow has replies, as in the kernel's conntrack. Otherwise the ports of
+    /// an untracked TCP segment decide, which a guest needs to bring its connections from another
+    /// host.
+    pub needs_tracked_flows: bool,
     /// For a peer: the routed links that limit its source and destination addresses.
     pub sites: Vec<Sites>,
 }
