@@ -53,7 +53,9 @@ impl Registry {
         is_observed: bool,
         has_cluster_dns: bool,
     ) -> Option<Arc<ResolvedAddresses>> {
-        self.put(model, &endpoint.complete(model), is_observed, has_cluster_dns)
+        let treatment =
+            crate::dns::access::Treatment { is_observed, has_cluster_dns, is_closed: false };
+        self.put(model, &endpoint.complete(model), treatment)
     }
 }
 

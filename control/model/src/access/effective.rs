@@ -57,10 +57,14 @@ impl EffectivePolicy {
         })
     }
 
+    /// The key `dns_filter`, if the endpoint or its network sets it.
+    pub fn dns_filter_setting(&self) -> Option<bool> {
+        self.parts().find_map(|policy| policy.filters_dns)
+    }
+
     /// Whether DNS forwards only the names that a rule allows.
     pub fn filters_dns(&self) -> bool {
-        let setting = self.parts().find_map(|policy| policy.filters_dns);
-        setting.unwrap_or_else(|| self.domains().any(|(_, rule)| rule.allows))
+        self.dns_filter_setting().unwrap_or_else(|| self.domains().any(|(_, rule)| rule.allows))
     }
 
     /// Whether it can be enforced only if heddle resolves the endpoint's external names itself.

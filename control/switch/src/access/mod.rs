@@ -7,17 +7,20 @@ mod host_addresses;
 pub mod log;
 mod mistakes;
 mod swarm_devices;
+mod way_out;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use config::Mobility;
 use dataplane::ids::PortId;
 use model::access::Member;
 use model::objects::{Change, Endpoint, Model};
 use netdev::netlink::on_link::OnLinkRoutes;
 use pipelines::tables::policy::Binding;
 use protocols::dns::ResolvConf;
+use protocols::dns::access::Treatment;
 
 use crate::adjacency::PeerPaths;
 use crate::compile::policy;
@@ -112,15 +115,18 @@ impl Switch {
     ///
     /// Docker Engine before version 28 creates the namespace later. Until heddle has found that,
     /// the rules apply to the engine's queries, except to those for a server on the host's loopback
-    /// device.
+    /// device. That refuses only a container with a domain rule or a DNS filter.
     pub fn start_error(&self, endpoint: &str) -> Option<String> {
         let has_only_remote_servers = || {
             ResolvConf::read(ResolvConf::PATH)
                 .is_ok_and(|conf| conf.servers.iter().all(|server| !server.ip().is_loopback()))
         };
+        let model = self.inventory.objects();
+        let names_domains = |found: &Arc<Endpoint>| model.effective_policy(found).enforces_dns();
         let is_temporary = || {
             self.plane.dns_server().access().lock().awaits_namespace(endpoint)
-                && has_only_remote_servers()
+                && (!model.endpoints.get(endpoint).is_some_and(names_domains)
+                    || has_only_remote_servers())
         };
         self.dns_error(endpoint).filter(|_| !is_temporary()).or_else(|| self.device_error(endpoint))
     }
@@ -212,7 +218,9 @@ impl AccessControl {
                 self.swarm_devices.reopen(&endpoint.spec.name);
             }
         }
-        self.prepare_endpoints(policy::changed_endpoints(changes, next), next, context);
+        let mut endpoints = policy::changed_endpoints(changes, next);
+        endpoints.extend(other_endpoints_with_rules(changes, &endpoints, next, context.paths));
+        self.prepare_endpoints(endpoints, next, context);
     }
 
     /// Follows the publication of the tables, and the DNS thread's notice of `changes`.
@@ -260,12 +268,15 @@ impl AccessControl {
         let is_observed = self.is_observed(model, endpoint);
         let is_logged = is_observed || policy.has_rules() || policy.filters_dns();
         let has_cluster_dns = self.has_cluster_dns && endpoint.spec.cluster_dns;
+        let is_closed = way_out::is_closed(model, endpoint);
         let mut binding = Binding::default();
         binding.rejects_outgoing = self.rejects_outgoing;
+        binding.needs_tracked_flows = endpoint.spec.mobility == Mobility::Fixed;
         let mut dns = context.plane.dns_server().access().lock();
         self.prepared.affects_engine |= dns.intercepts_engine(name);
         if is_logged || has_cluster_dns {
-            binding.resolved = dns.put(model, endpoint, is_observed, has_cluster_dns);
+            binding.resolved =
+                dns.put(model, endpoint, Treatment { is_observed, has_cluster_dns, is_closed });
             binding.lookups = dns.pending_lookups(name);
         } else {
             dns.remove(name);
@@ -308,6 +319,28 @@ impl AccessControl {
         !Member::of_endpoint(model, endpoint).is_identified()
             || self.observations.keys().any(|filter| filter.matches(&attachment))
     }
+}
+
+/// The unchanged endpoints with rules whose containers have gained, lost or changed another one,
+/// which may be their [way out](way_out).
+fn other_endpoints_with_rules<'m>(
+    changes: &[Change],
+    changed: &[&Arc<Endpoint>],
+    next: &'m Model,
+    paths: &PeerPaths,
+) -> Vec<&'m Arc<Endpoint>> {
+    let previous = changes.iter().filter_map(|change| match change {
+        Change::EndpointRemoved(old) | Change::EndpointChanged { old, .. } => Some(old),
+        _ => None,
+    });
+    let namespaces: HashSet<_> =
+        changed.iter().copied().chain(previous).filter_map(|endpoint| endpoint.netns()).collect();
+    let changed: HashSet<_> = changed.iter().map(|endpoint| &endpoint.spec.name).collect();
+    let unchanged = paths.bindings.keys().filter(|name| !changed.contains(name));
+    let endpoints = unchanged.filter_map(|name| next.endpoints.get(name));
+    endpoints
+        .filter(|endpoint| endpoint.netns().is_some_and(|netns| namespaces.contains(netns)))
+        .collect()
 }
 
 /// Makes DNS forget the endpoints that have left the tables.

@@ -352,7 +352,8 @@ impl World {
         let server = SocketAddr::new(ip(GATEWAY), 53);
         let earlier_queries = self.internet.queries_with(name);
         let answer = resolve_udp(self.namespaces[slot].netns(), server, name).unwrap();
-        let is_allowed = self.workloads[slot].may_resolve(&self.network_rules, name);
+        let is_allowed =
+            self.workloads[slot].may_resolve(&self.network_rules, &addresses(slot), name);
         assert_eq!(
             answer.as_deref(),
             is_allowed.then_some(address),

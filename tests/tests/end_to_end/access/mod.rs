@@ -7,6 +7,7 @@ mod engine_mounts;
 mod generated;
 mod internet;
 mod log;
+mod lookups;
 mod map;
 mod probes;
 mod projects;

@@ -5,6 +5,9 @@ use std::fmt;
 
 use tests::prelude::*;
 
+/// An address of each class outside the network that the generated rules tell apart.
+const OUTSIDE: [&str; 3] = ["192.168.0.1", "203.0.113.1", "198.51.100.1"];
+
 #[derive(Clone, Debug)]
 pub(super) struct Workload {
     pub(super) name: String,
@@ -60,8 +63,14 @@ impl Workload {
         rules.find(|rule| self.matches(rule, attempt)).is_some_and(|rule| rule.allows)
     }
 
-    pub(super) fn may_resolve(&self, network_rules: &[Rule], name: &str) -> bool {
-        let mut is_filtered = false;
+    /// `addresses` are its own.
+    pub(super) fn may_resolve(
+        &self,
+        network_rules: &[Rule],
+        addresses: &[IpAddr],
+        name: &str,
+    ) -> bool {
+        let mut is_filtered = !self.has_way_out(network_rules, addresses);
         for rule in self.rules.iter().chain(network_rules) {
             let Some(domain) = rule.to.as_ref().and_then(|to| to.strip_prefix("domain:")) else {
                 continue;
@@ -73,6 +82,28 @@ impl Workload {
             is_filtered |= rule.allows;
         }
         !is_filtered
+    }
+
+    /// Whether it has no rules, or one that allows an address outside.
+    fn has_way_out(&self, network_rules: &[Rule], addresses: &[IpAddr]) -> bool {
+        let is_source = |rule: &&Rule| {
+            let own_end = |&address| End { address, workload: Some(self), is_own_host: false };
+            let selects =
+                |from| addresses.iter().any(|own| self.selects(from, own_end(own), rule.allows));
+            rule.direction != Some("in") && rule.from.as_deref().is_none_or(selects)
+        };
+        let outgoing = self.rules.iter().filter(|rule| rule.from.is_none());
+        let rules = Vec::from_iter(outgoing.chain(network_rules.iter().filter(is_source)));
+        let is_allowed = |address| {
+            let end = End { address: ip(address), workload: None, is_own_host: false };
+            let decides = |rule: &&&Rule| {
+                let selects =
+                    |to: &str| !to.starts_with("domain:") && self.selects(to, end, rule.allows);
+                (rule.allows || rule.protocol == "any") && rule.to.as_deref().is_none_or(selects)
+            };
+            rules.iter().find(decides).is_some_and(|rule| rule.allows)
+        };
+        self.rules.is_empty() && network_rules.is_empty() || OUTSIDE.into_iter().any(is_allowed)
     }
 
     fn matches(&self, rule: &Rule, attempt: &Attempt<'_>) -> bool {

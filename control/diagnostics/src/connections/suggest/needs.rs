@@ -30,6 +30,8 @@ pub(super) struct Needs {
     internet_rules: Vec<AccessRule>,
     /// The external names that it has resolved.
     lookups: BTreeSet<String>,
+    /// Whether it has a lookup that is denied without a rule for that name.
+    has_filtered_lookup: bool,
     /// Whether it connects to an address whose name, if it has one, was not seen.
     has_unnamed_address: bool,
     /// The name servers that it has asked directly.
@@ -53,17 +55,22 @@ pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>, deployment: &De
             let network = deployment.networks.get(*name);
             let inherits_filter = needs.existing.filters_dns.is_none()
                 && network.is_some_and(|network| network.existing.has_filter());
-            inherits_filter || needs.existing.has_filter()
+            inherits_filter || needs.existing.has_filter() || needs.has_filtered_lookup
         })
     } else {
         let is_named = networks.values().all(|needs| !needs.has_unnamed_address);
         !has_internet && (!domains.is_empty() || is_named)
     };
+    // Rules without an outside destination forward no name, unless `dns_filter` is false.
+    let loses_lookups = !has_filter
+        && networks.values().any(|needs| !needs.lookups.is_empty())
+        && !rules.iter().any(may_lead_outside);
     let mut names = BTreeSet::from_iter(networks.values().flat_map(|needs| needs.lookups.clone()));
     names.retain(|name| has_filter && !domains.iter().any(|domain| domain.matches(name)));
     // `status` reports a filter beside `@internet` that is only implied.
-    let is_implied =
-        has_filter != (domains.is_empty() && names.is_empty()) && !(has_filter && has_internet);
+    let is_implied = has_filter != (domains.is_empty() && names.is_empty())
+        && !(has_filter && has_internet)
+        && !loses_lookups;
     for needs in networks.values_mut() {
         needs.has_filter = has_filter;
         needs.filters_dns = needs.existing.filters_dns.or((!is_implied).then_some(has_filter));
@@ -82,6 +89,14 @@ fn is_for_internet(rule: &AccessRule) -> bool {
     rule.to == Some(Subject::Zone(Zone::Internet))
 }
 
+fn may_lead_outside(rule: &AccessRule) -> bool {
+    let is_inside = matches!(
+        rule.to,
+        Some(Subject::Name(_) | Subject::Containers(_) | Subject::Zone(Zone::Host))
+    );
+    rule.allows && rule.from.is_none() && !is_inside
+}
+
 fn allowed_domain(rule: &AccessRule) -> Option<&Domain> {
     match &rule.to {
         Some(Subject::Domain(domain, _)) if rule.allows => Some(domain),
@@ -98,6 +113,8 @@ impl Needs {
     pub(super) fn add_own(&mut self, project: &str, relation: &Relation) {
         let is_deciding = |rule: &AccessRule| relation.rule == Some(rule.to_string());
         if relation.is_lookup() {
+            self.has_filtered_lookup |=
+                relation.verdict != Verdict::Allowed && relation.rule.is_none();
             self.lookups
                 .extend(relation.domains.iter().filter(|name| Domain::is_name(name)).cloned());
         } else if relation.verdict != Verdict::Allowed

@@ -41,6 +41,17 @@ pub struct DeniedName {
     pub time: Duration,
 }
 
+/// What the switch decides for an endpoint, beyond its own policy.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Treatment {
+    /// Whether its connections are being observed.
+    pub is_observed: bool,
+    /// Whether `host.cluster_dns` applies to it.
+    pub has_cluster_dns: bool,
+    /// Whether rules leave its container no way out, so that no name is forwarded.
+    pub is_closed: bool,
+}
+
 /// The state behind [`DnsAccess`].
 #[derive(Default)]
 pub struct Registry {
@@ -66,6 +77,7 @@ struct Client {
     container: Option<Arc<Container>>,
     intercepts_engine: bool,
     has_cluster_dns: bool,
+    is_closed: bool,
     /// Until when its queries wait for its identity.
     held_until: Option<Instant>,
     /// Its share of `denied_names`.
@@ -83,6 +95,8 @@ pub(super) struct Querier {
     /// anti-spoofing.
     is_suspect: bool,
     pub(super) is_enforced: bool,
+    /// Whether one of its endpoints is [closed](Treatment::is_closed).
+    pub(super) is_closed: bool,
     pub(super) has_cluster_dns: bool,
     pub(super) held_until: Option<Instant>,
     pub(super) containers: Vec<Arc<Container>>,
@@ -124,8 +138,7 @@ impl Registry {
         &mut self,
         model: &Model,
         endpoint: &Endpoint,
-        is_observed: bool,
-        has_cluster_dns: bool,
+        Treatment { is_observed, has_cluster_dns, is_closed }: Treatment,
     ) -> Option<Arc<ResolvedAddresses>> {
         let name = &endpoint.spec.name;
         let member = Member::of_endpoint(model, endpoint);
@@ -134,8 +147,8 @@ impl Registry {
             self.take(name).map(|old| (old.answers, old.lookups)).unwrap_or_default();
         answers.set_policy(&policy, self.directory.as_ref().map(|directory| directory.join(name)));
         let resolved = answers.table();
-        let has_lookups =
-            endpoint.spec.device.is_an_engines() && (!policy.is_basic() || is_observed);
+        let has_lookups = endpoint.spec.device.is_an_engines()
+            && (!policy.is_basic() || is_observed || is_closed);
         // The description has the container's name servers.
         let awaits_identity = !member.is_identified()
             && (has_lookups || policy.selects_containers() || policy.enforces_dns());
@@ -147,6 +160,7 @@ impl Registry {
             intercepts_engine: has_lookups
                 || endpoint.spec.device.is_an_engines() && has_cluster_dns,
             has_cluster_dns,
+            is_closed,
             held_until: awaits_identity.then(|| Instant::now() + MAX_HOLD),
             denied_count: 0,
             answers,
@@ -189,7 +203,7 @@ impl Registry {
         let client = self
             .clients
             .get(endpoint)
-            .filter(|client| client.intercepts_engine && client.policy.enforces_dns())?;
+            .filter(|client| client.intercepts_engine && client.is_enforced())?;
         let outcome = self.interceptions.get(client.netns.as_ref()?);
         outcome.map_or_else(
             || Some("its namespace was not found".to_owned()),
@@ -380,13 +394,15 @@ impl Registry {
     fn objectors<'q>(&self, querier: &'q Querier, name: &str) -> Vec<&'q String> {
         let mut objectors = Vec::new();
         for endpoint in &querier.endpoints {
-            let Some(Client { policy, answers, .. }) = self.clients.get(endpoint) else { continue };
+            let Some(Client { policy, answers, is_closed, .. }) = self.clients.get(endpoint) else {
+                continue;
+            };
             match policy
                 .rule_for_name(name)
                 .or_else(|| policy.rule_for_name(answers.alias_of(name)?))
             {
                 Some(rule) if rule.allows => return Vec::new(),
-                None if !policy.filters_dns() => {}
+                None if !policy.filters_dns() && !is_closed => {}
                 _ => objectors.push(endpoint),
             }
         }
@@ -397,7 +413,8 @@ impl Registry {
         let mut querier = Querier::default();
         for (name, client) in endpoints.filter_map(|name| self.clients.get_key_value(name)) {
             querier.endpoints.push(name.clone());
-            querier.is_enforced |= client.policy.enforces_dns();
+            querier.is_enforced |= client.is_enforced();
+            querier.is_closed |= client.is_closed;
             querier.has_cluster_dns |= client.has_cluster_dns;
             querier.held_until = querier.held_until.max(client.held_until);
             querier.containers.extend(client.container.clone());
@@ -421,6 +438,13 @@ impl Registry {
             }
         }
         Some(client)
+    }
+}
+
+impl Client {
+    /// Whether heddle must resolve its external names itself.
+    fn is_enforced(&self) -> bool {
+        self.policy.enforces_dns() || self.is_closed && !self.policy.is_audit()
     }
 }
 

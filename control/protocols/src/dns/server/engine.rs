@@ -289,7 +289,10 @@ impl Server {
         }
         let question = &query.request.question;
         let is_allowed = self.access.lock().forwards(&query.querier, &name_text(&question.name));
-        if is_allowed && self.access.lock().awaits_name_servers(&query.querier) {
+        // The description can also show that a closed container has a way out.
+        if (is_allowed || query.querier.is_closed)
+            && self.access.lock().awaits_name_servers(&query.querier)
+        {
             return self.hold_query(query, scope, ClientKey::Container(listener));
         }
         // A name of heddle's own is not logged as denied. It gets heddle's answer if it is blocked.

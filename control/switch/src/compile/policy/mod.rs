@@ -21,6 +21,8 @@ use pipelines::tables::{Features, Role, Tables};
 use crate::adjacency::PeerPaths;
 use sets::AddressSets;
 
+pub(crate) use rule::object_addresses;
+
 /// Compiles the policies of all networks and endpoints.
 pub(crate) fn put_all(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let mut compiler = Compiler::new(tables, model, paths);

@@ -111,7 +111,7 @@ fn fixed_addresses(
 
 /// The addresses of the endpoint, service or network with a name. There are none if it does not
 /// exist.
-fn object_addresses(model: &Model, network: &Network, name: &str) -> Ranges {
+pub(crate) fn object_addresses(model: &Model, network: &Network, name: &str) -> Ranges {
     if let Some(owner) = model.address_owner(network.id, &BackendTarget::Endpoint(name.to_owned()))
     {
         let learned = owner.endpoint.iter().flat_map(|it| model.learned_addresses(&it.spec.name));

@@ -75,7 +75,7 @@ pub(crate) fn public() -> Ranges {
     parse(&PUBLIC).without(&parse(&NOT_PUBLIC))
 }
 
-fn parse(prefixes: &[&str]) -> Ranges {
+pub(crate) fn parse(prefixes: &[&str]) -> Ranges {
     ranges_of(prefixes.iter().filter_map(|prefix| prefix.parse().ok()))
 }
 
