@@ -299,7 +299,10 @@ impl<'a> Describer<'a> {
         if let Some(names) = identity::names(container, evidence) {
             description.names = names;
             description.unconfirmed_labels = identity::unconfirmed_labels(container, &selectors);
-            patch.insert("container".to_owned(), description.to_json());
+            patch.insert(
+                "container".to_owned(),
+                replacing(&current["container"], description.to_json()),
+            );
         }
         patch.insert(Selectors::KEY.to_owned(), json!(selectors));
         if self.driver.is_some() {
@@ -308,6 +311,17 @@ impl<'a> Describer<'a> {
         patch.extend(unlisted_address(endpoint, current).map(engine_address_key));
         patch
     }
+}
+
+/// The merge patch (RFC 7396) that turns `old` into `new`, and so removes the keys that `new` lacks.
+fn replacing(old: &Value, mut new: Value) -> Value {
+    if let (Value::Object(old), Value::Object(new)) = (old, &mut new) {
+        for (key, old_value) in old {
+            let value = new.entry(key).or_insert(Value::Null);
+            *value = replacing(old_value, value.take());
+        }
+    }
+    new
 }
 
 /// A container's IPv6 address, if its endpoint has none. Versions up to 0.6.0 created such endpoints

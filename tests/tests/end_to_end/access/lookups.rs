@@ -3,18 +3,14 @@
 use hickory_proto::rr::RecordType;
 use tests::prelude::*;
 
+use super::compose::Site;
 use super::docker::netns_of;
-use super::internet::Internet;
 use super::projects::probe::resolve;
 
 #[test]
 fn no_name_leaves_a_container_without_a_way_out() {
-    let testbed = Testbed::<Lan<1>>::lan();
-    let internet = Internet::for_lan(&testbed);
-    let [host] = &testbed.hosts;
-    host.run("heddle setup");
-    host.start_heddle();
-    host.start_docker();
+    let site = Site::new("");
+    let host = site.host();
     host.run(
         "docker network create -d heddle --subnet 10.63.0.0/24 net && docker network create own &&
          docker network create -d heddle open && docker network create -d heddle --internal closed",
@@ -44,6 +40,5 @@ fn no_name_leaves_a_container_without_a_way_out() {
         host.run(&format!("docker network disconnect {network} denied"));
         wait_until("the container is closed again", || !resolves(&denied, "example.org"));
     }
-    assert_eq!(internet.queries_with("secret"), [""; 0]);
-    host.remove_containers();
+    assert_eq!(site.internet.queries_with("secret"), [""; 0]);
 }
