@@ -91,6 +91,7 @@ pub(super) fn prepare(
         _ => {
             let mut settings = segment::without_addresses(&keys);
             settings.remove("manage_devices");
+            settings.retain(|key, _| !crate::acl::OPTIONS.contains(&key.as_str()));
             if let Err(difference) = check_matches(&network, &settings) {
                 tracing::warn!("{difference}");
             }
