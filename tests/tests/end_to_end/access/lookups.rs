@@ -27,12 +27,12 @@ fn no_name_leaves_a_container_without_a_way_out() {
     let outgoing = start("outgoing", "allow tcp to 203.0.113.5");
     host.run("docker network connect closed denied");
     for client in [&denied, &server] {
-        assert!(resolves(client, "kept") && !resolves(client, "secret.example.org"));
-        client.sh("dig +tcp secret.example.org @127.0.0.11 | grep NXDOMAIN");
-        client.sh("dig secret.example.org @10.63.0.1 | grep NXDOMAIN");
+        assert!(resolves(client, "kept") && !resolves(client, "www.example.org"));
+        client.sh("dig +tcp www.example.org @127.0.0.11 | grep NXDOMAIN");
+        client.sh("dig www.example.org @10.63.0.1 | grep NXDOMAIN");
     }
     assert!(resolves(&kept, "example.org") && resolves(&outgoing, "example.org"));
-    host.retry("heddle observe --recent --denied server | grep secret.example.org");
+    host.retry("heddle observe --recent --denied server | grep www.example.org");
 
     for network in ["open", "own"] {
         host.run(&format!("docker network connect {network} denied"));
@@ -40,5 +40,5 @@ fn no_name_leaves_a_container_without_a_way_out() {
         host.run(&format!("docker network disconnect {network} denied"));
         wait_until("the container is closed again", || !resolves(&denied, "example.org"));
     }
-    assert_eq!(site.internet.queries_with("secret"), [""; 0]);
+    assert_eq!(site.internet.queries_with("www"), [""; 0]);
 }
