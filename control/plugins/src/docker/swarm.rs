@@ -78,7 +78,7 @@ impl Driver {
         let name = requested.name.clone();
         // A name or a VNI that the user has chosen may be taken, which only the cluster can tell.
         if name == object_name(&request.network)
-            && !params.contains_key("vni")
+            && !requested.keys.contains_key("vni")
             && self.is_member_with_catalog().await
             && self.api().await.network(&name).await?.is_none()
         {
