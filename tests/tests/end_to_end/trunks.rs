@@ -181,6 +181,11 @@ fn put_behind_bridge(container: &Container, device: &str, testbed: &Testbed) {
     add_bridge(container, &[device, "port1"], 1500);
     container.set_up_with_mtu(BRIDGED_DEVICE, TAGGED_MTU);
     container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, testbed.cancel()).unwrap();
+    // A kernel thread tells the bridge of a port's carrier, and can do so after the port's peer
+    // runs. Until then the bridge drops frames.
+    wait_for_eq("both ports of the bridge forward", &2, || {
+        container.exec("bridge link show").matches("state forwarding").count()
+    });
 }
 
 /// Sends every case from every socket, and checks what the others receive.
