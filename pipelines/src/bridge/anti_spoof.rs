@@ -131,7 +131,7 @@ fn check_identity(identity: &Identity, packet: &Packet) -> Step {
     match packet.layers.kind {
         Kind::Ipv4 => check_ipv4(identity, packet),
         Kind::Ipv6 => check_ipv6(identity, packet),
-        _ => check_arp(identity, packet),
+        _ => check_non_ip(identity, packet),
     }
 }
 
@@ -163,9 +163,12 @@ fn is_dhcp_or_igmp_without_address(header: &ipv4::Header, packet: &Packet) -> bo
 }
 
 /// The ARP sender must be the endpoint. A probe has no sender IP address yet (RFC 5227, 2.1.1).
-/// Other non-IP frames pass.
+/// Other non-IP frames pass, except for a claim of a floating address.
 #[inline(never)]
-fn check_arp(identity: &Identity, packet: &Packet) -> Step {
+fn check_non_ip(identity: &Identity, packet: &Packet) -> Step {
+    if packet.data().starts_with(&bridge::lan::CLAIM_GROUP.0) {
+        return drop(drops::SPOOFED_CLAIM);
+    }
     if packet.layers.kind != Kind::Arp {
         return Continue(());
     }

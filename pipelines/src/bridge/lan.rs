@@ -18,6 +18,10 @@ use crate::tables::{Bars, Features, Tables};
 /// so an endpoint cannot send one to another host.
 pub const NOTICE_GROUP: MacAddr = MacAddr([0x03, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
+/// The destination of the claims by which a cluster's hosts elect the holder of a floating address.
+/// They are forwarded, since a host can be behind any port, but not from one with anti-spoofing.
+pub const CLAIM_GROUP: MacAddr = MacAddr([0x03, 0x68, 0x65, 0x64, 0x66, 0x6c]);
+
 /// The destination of BPDUs (IEEE 802.1Q-2018, table 8-1).
 const BRIDGE_GROUP: MacAddr = MacAddr([0x01, 0x80, 0xc2, 0, 0, 0]);
 

@@ -10,6 +10,7 @@ pub mod lan;
 pub mod mss;
 pub mod multicast;
 pub mod neighbor;
+pub(crate) mod reserved;
 pub mod vlan;
 
 use std::ops::ControlFlow::{Break, Continue};
@@ -134,14 +135,16 @@ fn learn_slow<T: Trace>(
     Continue(())
 }
 
-/// The port that owns a source MAC address (a configured endpoint's or the gateway's), if that is
-/// not the ingress port. Trunks may use the gateway's address, since it may be another host's
-/// gateway.
+/// The port that owns a source MAC address (a configured endpoint's, the gateway's or a reserved
+/// one), if that is not the ingress port. Trunks may use the gateway's address, since it may be
+/// another host's gateway.
 #[cold]
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
+    let is_heddles = source == from.gateway_mac
+        || reserved::contains(key.mac()) && !from.port.bars.is_host_port();
     let gateway_port = || match (&from.port.role, from.host) {
-        (Role::Endpoint(_), Some(host)) if source == from.gateway_mac => Some(host.port),
+        (Role::Endpoint(_), Some(host)) if is_heddles => Some(host.port),
         _ => None,
     };
     let static_port = || tables.stations.find(key).filter(|_| source != from.gateway_mac);

@@ -42,6 +42,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         SPOOFED_ARP | SPOOFED_ND => {
             "The endpoint must announce only its own addresses; or set `anti_spoof = false` on its port or its network."
         }
+        SPOOFED_CLAIM => {
+            "If the endpoint is a host of a cluster with floating addresses, set `anti_spoof = false` on its port."
+        }
         ROGUE_DHCP => "To run a DHCP server in a guest, set `dhcp_server = true` on its port.",
         LOOP => "Remove one of the two links that `heddle doctor` names, or run STP on the switch.",
         ROGUE_ROUTER => "In a network with `anti_spoof`, place routers behind its `parent` device.",

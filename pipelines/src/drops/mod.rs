@@ -41,7 +41,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     NO_NEXT_HOP = "no_next_hop", "The peer is unreachable: there is no route, or the next hop does not respond.";
     CONGESTED = "congested", "The outer packet was marked Congestion Experienced, and the inner one is not ECN-capable (RFC 6040, 4.2).";
     DAMPED = "damped", "The source MAC address is flapping between ports, because of a loop or a duplicate; it is held at its earlier port for 30 seconds.";
-    MISPLACED = "misplaced", "The source MAC address belongs to another endpoint of the network, local or remote, or to its gateway.";
+    MISPLACED = "misplaced", "The source MAC address belongs to another endpoint of the network, local or remote, to its gateway, or to heddle itself.";
     UNKNOWN_NEIGHBOR = "unknown_neighbor", "An endpoint tried to resolve an address that no endpoint of its network has.";
     UNKNOWN_SPI = "unknown_spi", "An ESP packet matches no security association of this host: the sender's keys are older or newer, or the packet is for another host.";
     REPLAYED = "replayed", "An ESP packet was received twice: the underlay duplicates packets, or an attacker replays them.";
@@ -68,6 +68,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     SHARED_PROBE = "shared_probe", "Another heddle host probed for a gateway or virtual IP address that both hosts may have, and got no answer.";
     UNLISTED_SOURCE = "unlisted_source", "A peer on a routed link sent from an address outside its `subnets` and `link_address`.";
     UNLISTED_DESTINATION = "unlisted_destination", "A peer on a routed link sent to an address outside this host's `subnets`, or to another peer although this host is no hub.";
+    SPOOFED_CLAIM = "spoofed_claim", "An endpoint with anti-spoofing sent a heddle host's claim of a floating address.";
 }
 
 /// The first number of the host stack's drop reasons, well above those of the forwarding pipeline.

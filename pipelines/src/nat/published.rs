@@ -50,8 +50,7 @@ use crate::tables::services::Services;
 use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
-/// The source MAC address, the same on all hosts, of packets relayed for external clients.
-pub const RELAY_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6d]);
+pub use crate::bridge::reserved::RELAY_MAC;
 
 /// Forwards an external packet for a published port to its backend. Other packets continue.
 #[inline(always)]

@@ -237,8 +237,7 @@ fn check_other_source<T: Trace>(
     {
         return Continue(());
     }
-    let is_reserved = addresses.source == from.gateway_mac
-        || [published::RELAY_MAC, multicast::SNOOPING_MAC].contains(&key.mac());
+    let is_reserved = addresses.source == from.gateway_mac || bridge::reserved::contains(key.mac());
     if owner_port.is_none() && !is_reserved && bridge::learns_on(tables, from, from.port) {
         anti_spoof::check_lan_claim(tables, from, addresses, packet)?;
         return bridge::learn_source::<T>(state, tables, from, key);

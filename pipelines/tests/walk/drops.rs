@@ -1,5 +1,6 @@
 //! Triggers every drop reason of the pipeline, and checks that similar valid frames pass.
 
+use pipelines::bridge::lan::CLAIM_GROUP;
 use pipelines::drops::OF_THE_WALK;
 use pipelines::tables::Features;
 
@@ -18,6 +19,10 @@ fn udp_with_byte(offset: usize, value: u8) -> Vec<u8> {
     let mut frame = udp_between(0, 1);
     frame[offset] = value;
     frame
+}
+
+fn claim(port: u8) -> Vec<u8> {
+    [&CLAIM_GROUP.0[..], &mac(port).0, &[0x88, 0xb5], b"{}"].concat()
 }
 
 fn spoofing_cases() -> Vec<Case> {
@@ -41,6 +46,8 @@ fn spoofing_cases() -> Vec<Case> {
         ("spoofed_nd", 0, advertisement.clone()),
         ("spoofed_nd", 0, with_dest_options(&advertisement, 3)),
         ("spoofed_nd", 0, Neighbor { lladdr_option: Some((2, mac(1))), ..nd_message(136) }.frame()),
+        ("spoofed_claim", 0, claim(0)),
+        ("spoofed_claim", 0, tagged(&claim(0), &[0x8100])),
         ("rogue_router", 0, nd_message(134).frame()),
         ("rogue_router", 0, nd_message(137).frame()),
     ]
@@ -117,6 +124,16 @@ fn every_drop_reason_is_covered_by_a_test() {
     }
     let reasons: BTreeSet<&str> = OF_THE_WALK.iter().map(|drop| drop.symbol).collect();
     assert_eq!(tested, reasons);
+}
+
+#[test]
+fn port_without_anti_spoofing_sends_claims_but_not_from_heddles_own_addresses() {
+    let mut bench = Bench::new();
+    assert_eq!(bench.send(3, &claim(3)).ports(), [4, 5]);
+    for source in [pipelines::nat::published::RELAY_MAC, pipelines::bridge::multicast::SNOOPING_MAC]
+    {
+        assert_eq!(bench.send(3, &udp(source, mac(98), v4(3), 67)).dropped, ["misplaced"]);
+    }
 }
 
 #[test]

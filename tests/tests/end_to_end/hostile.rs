@@ -56,6 +56,7 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         drops::AWAITING_RECORDS,
         drops::VIP_STANDBY,
         drops::SHARED_PROBE,
+        drops::SPOOFED_CLAIM,
         drops::UNLISTED_SOURCE,
         drops::UNLISTED_DESTINATION,
     ];

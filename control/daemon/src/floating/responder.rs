@@ -16,6 +16,7 @@ use cluster::floating::{Claim, Election, Fitness, Stage};
 use dataplane::ids::MacAddr;
 use dataplane::wire::ethernet;
 use netdev::link_socket::LinkSocket;
+use pipelines::bridge::lan::CLAIM_GROUP;
 use protocols::guest::discovery::solicited_nodes;
 use protocols::guest::frames::ethernet_frame;
 use protocols::lan_neighbors::{Announcements, OwnAddress};
@@ -26,8 +27,6 @@ use serde::{Deserialize, Serialize};
 
 /// The first local experimental ethertype (IEEE 802-2014, 9.2.3).
 const CLAIM_ETHERTYPE: u16 = 0x88b5;
-/// A locally administered multicast address.
-const CLAIM_GROUP: MacAddr = MacAddr([0x03, 0x68, 0x65, 0x64, 0x66, 0x6c]);
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// The most frames that are read from one socket between two polls of the timers.
 const MAX_BATCH: usize = 256;
