@@ -62,7 +62,7 @@ struct xdp_md {
     u32 egress_ifindex;
 };
 
-enum { BPF_ANY = 0, BPF_RB_NO_WAKEUP = 1 };
+enum { BPF_ANY = 0, BPF_NOEXIST = 1, BPF_RB_NO_WAKEUP = 1 };
 
 /* Helpers are called by their number. Those for an skb are in `tc.h`. */
 static void *(*const bpf_map_lookup_elem)(const void *map, const void *key) = (void *)1;
@@ -72,6 +72,7 @@ static u64 (*const bpf_ktime_get_ns)(void) = (void *)5;
 static long (*const bpf_xdp_adjust_head)(struct xdp_md *, int bytes) = (void *)44;
 static long (*const bpf_redirect_map)(const void *map, u64 key, u64 flags) = (void *)51;
 static long (*const bpf_probe_read_kernel)(void *to, u32 length, const void *from) = (void *)113;
+static u64 (*const bpf_jiffies64)(void) = (void *)118;
 static long (*const bpf_ringbuf_output)(const void *ring, const void *data, u64 size, u64 flags) = (void *)130;
 static u64 (*const bpf_ktime_get_coarse_ns)(void) = (void *)160;
 static u64 (*const bpf_xdp_get_buff_len)(struct xdp_md *) = (void *)188;

@@ -3,11 +3,17 @@
 #include "bpf.h"
 #include "protocols.h"
 
+/* The first fields of a socket. */
+struct bpf_sock {
+    u32 bound_dev_if, family;
+};
+
 struct __sk_buff {
     u32 len, pkt_type, mark, queue_mapping, protocol, vlan_present, vlan_tci, vlan_proto, priority, ingress_ifindex,
-        ifindex;
-    /* The fields from `tc_index` to `sk`. */
-    u32 unused[33];
+        ifindex, tc_index;
+    /* The fields from `cb` to `gso_segs`. */
+    u32 unused[30];
+    struct bpf_sock *sk;
     u32 gso_size;
 };
 
@@ -24,6 +30,7 @@ struct bpf_tunnel_key {
 /* TC_ACT_UNSPEC continues with the next filter. Unlike TC_ACT_SHOT, TC_ACT_STOLEN is not reported as a lost packet. */
 enum { TC_ACT_UNSPEC = -1, TC_ACT_SHOT = 2, TC_ACT_STOLEN = 4 };
 enum { PACKET_HOST = 0, PACKET_OUTGOING = 4 };
+enum { AF_PACKET = 17 };
 
 /* The flags of the helpers. With BPF_F_MARK_MANGLED_0, a zero checksum stands for none, as in UDP. */
 enum { BPF_F_INGRESS = 1, BPF_F_TUNINFO_IPV6 = 1, BPF_F_RECOMPUTE_CSUM = 1 };

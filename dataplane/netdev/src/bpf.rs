@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::c_char;
+use std::marker::PhantomData;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
@@ -15,7 +16,7 @@ use aya_obj::generated::bpf_prog_type::*;
 use aya_obj::generated::{BPF_F_REPLACE, BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd, bpf_map_type};
 use rustix::io::Errno;
 use rustix::path::Arg;
-use zerocopy::{Immutable, IntoBytes};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 /// A parsed BPF ELF object whose programs are relocated against open maps. A damaged file, or an
 /// unknown name, gives `ENOEXEC`.
@@ -51,20 +52,7 @@ impl Object {
         K: IntoBytes + Immutable,
         V: IntoBytes + Immutable,
     {
-        Self::with_maps(bytes, |name, [kind, .., flags]| {
-            let sizes = [size_of::<K>(), size_of::<V>(), entries.len().max(1)];
-            let [key, value, capacity] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
-            let map = create_map(name, [kind, key, value, capacity, flags])?;
-            for (key, value) in entries {
-                let mut attributes = ZEROED_ATTRS;
-                attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
-                attributes.__bindgen_anon_2.key = address_of(key);
-                attributes.__bindgen_anon_2.__bindgen_anon_1.value = address_of(value);
-                // SAFETY: the key and the value have the map's sizes and outlive the call.
-                unsafe { bpf_syscall(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attributes) }?;
-            }
-            Ok(map)
-        })
+        Self::with_maps(bytes, |name, shape| Ok(Map::with_entries(name, shape, entries)?.fd))
     }
 
     /// Parses a BPF object, and obtains each of its maps by calling `open` with the map's name and
@@ -154,6 +142,92 @@ impl Object {
             let log = String::from_utf8_lossy(&log);
             LoadError { source, log: log.trim_end_matches(['\0', '\n']).to_owned() }
         })
+    }
+}
+
+/// A hash map whose keys and values have the sizes of `K` and `V`, and are not per CPU.
+#[derive(Debug)]
+pub(crate) struct Map<K, V> {
+    fd: OwnedFd,
+    capacity: u32,
+    types: PhantomData<(K, V)>,
+}
+
+impl<K: IntoBytes + Immutable, V: IntoBytes + Immutable> Map<K, V> {
+    /// Creates an empty map that evicts the least recently used entries when it is full.
+    pub(crate) fn lru(name: &str, capacity: usize) -> Result<Self, Errno> {
+        Self::create(name, [bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32, 0], capacity)
+    }
+
+    /// Creates a map of the declared type, with exactly these entries and no spare capacity.
+    pub(crate) fn with_entries(
+        name: &str,
+        [kind, .., flags]: Shape,
+        entries: &[(K, V)],
+    ) -> Result<Self, Errno> {
+        let map = Self::create(name, [kind, flags], entries.len().max(1))?;
+        entries.iter().try_for_each(|(key, value)| map.insert(key, value))?;
+        Ok(map)
+    }
+
+    /// Another descriptor of the map, for [`Object::with_maps`].
+    pub(crate) fn share(&self) -> Result<OwnedFd, Errno> {
+        rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)
+    }
+
+    pub(crate) fn insert(&self, key: &K, value: &V) -> Result<(), Errno> {
+        self.change(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(value))
+    }
+
+    pub(crate) fn remove(&self, key: &K) -> Result<(), Errno> {
+        match self.change(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None) {
+            Err(Errno::NOENT) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Reads all entries with one system call. Needs Linux 5.6.
+    pub(crate) fn entries(&self) -> Result<impl Iterator<Item = (K, V)> + use<K, V>, Errno>
+    where
+        K: FromBytes + Clone,
+        V: FromBytes + Clone,
+    {
+        let mut keys = vec![K::new_zeroed(); self.capacity as usize];
+        let mut values = vec![V::new_zeroed(); self.capacity as usize];
+        let mut next_bucket = 0_u32;
+        let mut attributes = ZEROED_ATTRS;
+        attributes.batch.map_fd = raw_fd(self.fd.as_fd());
+        attributes.batch.out_batch = address_of(&raw mut next_bucket);
+        attributes.batch.keys = address_of(keys.as_mut_ptr());
+        attributes.batch.values = address_of(values.as_mut_ptr());
+        attributes.batch.count = self.capacity;
+        // SAFETY: the kernel writes at most `count` keys and values of the map's sizes, for which any
+        // bytes are valid, and the number of a bucket.
+        match unsafe { bpf_syscall(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attributes) } {
+            // `ENOENT` reports the end of the map.
+            Ok(_) | Err(Errno::NOENT) => {}
+            Err(error) => return Err(error),
+        }
+        // SAFETY: every byte of the union is initialised.
+        let count = unsafe { attributes.batch.count };
+        Ok(keys.into_iter().zip(values).take(count as usize))
+    }
+
+    fn create(name: &str, [kind, flags]: [u32; 2], capacity: usize) -> Result<Self, Errno> {
+        let sizes = [size_of::<K>(), size_of::<V>(), capacity];
+        let [key, value, capacity] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
+        let fd = create_map(name, [kind, key, value, capacity, flags])?;
+        Ok(Self { fd, capacity, types: PhantomData })
+    }
+
+    fn change(&self, command: bpf_cmd, key: &K, value: Option<&V>) -> Result<(), Errno> {
+        let mut attributes = ZEROED_ATTRS;
+        attributes.__bindgen_anon_2.map_fd = raw_fd(self.fd.as_fd());
+        attributes.__bindgen_anon_2.key = address_of(key);
+        attributes.__bindgen_anon_2.__bindgen_anon_1.value =
+            value.map_or(0, |value| address_of(value));
+        // SAFETY: the key and the value have the map's sizes, outlive the call, and are only read.
+        unsafe { bpf_syscall(command, &mut attributes) }.map(drop)
     }
 }
 

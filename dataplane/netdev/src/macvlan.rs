@@ -2,6 +2,8 @@
 //! on macvlan devices above it. Two tc programs implement it (`dataplane/xdp/macvlan.c`), and stay attached when heddle
 //! exits.
 
+mod locations;
+
 use aya::include_bytes_aligned;
 use wire::ids::MacAddr;
 use wire::vlan::Vid;
@@ -9,7 +11,8 @@ use zerocopy::{Immutable, IntoBytes};
 
 use super::netlink::Netlink;
 pub use super::tc::Error;
-use crate::bpf::Object;
+use crate::bpf::{Map, Object};
+pub use locations::{Heard, Locations, Side};
 
 /// The maximum number of macvlan devices per parent that receive the endpoints' multicast.
 pub const MAX_DEVICES: u16 = 64;
@@ -50,9 +53,15 @@ pub struct HostVlan {
 
 impl HostVlan {
     /// `tag` is `None` for the untagged frames. With `has_unknown`, addresses that are not listed can
-    /// be behind heddle, which then gets a copy of the host's frames for any such address.
+    /// be behind heddle, which then gets the host's frames for those that are not known to be on the
+    /// LAN.
     pub const fn new(tag: Option<Vid>, has_unknown: bool) -> Self {
         Self { tag, has_unknown }
+    }
+
+    /// Its VLAN ID, or zero for the untagged frames.
+    pub fn id(&self) -> u16 {
+        self.tag.map_or(0, Vid::number)
     }
 
     /// Whether it has the untagged frames.
@@ -91,24 +100,15 @@ struct Key {
     device_list_position: u16,
 }
 
-/// Attaches tc programs to a parent device that forward frames between heddle's `macs` and the
-/// macvlan `devices` (index and MAC). They replace earlier programs with the same `handle`.
-/// [`Netlink::remove_classifiers`] detaches them.
-pub fn attach(
-    netlink: &mut Netlink,
-    parent: u32,
-    handle: u32,
-    macs: &[MacAddr],
-    devices: &[(u32, MacAddr)],
-) -> Result<(), Error> {
-    let endpoints = macs.to_vec();
-    let devices = devices.to_vec();
-    Members { parent, endpoints, devices, ..Members::default() }.attach(netlink, handle)
-}
-
 impl Members {
-    /// Attaches the tc programs to the parent, as [`attach`] does.
-    pub fn attach(&self, netlink: &mut Netlink, handle: u32) -> Result<(), Error> {
+    /// Attaches the tc programs to the parent, in place of earlier programs with the same `handle`.
+    /// They learn into `locations`. [`Netlink::remove_classifiers`] detaches them.
+    pub fn attach(
+        &self,
+        netlink: &mut Netlink,
+        handle: u32,
+        locations: &Locations,
+    ) -> Result<(), Error> {
         let on_parent = |mac: &MacAddr, kind| Owner { device: self.parent, mac: mac.0, kind };
         let parent_kind =
             if self.guests.is_empty() { Kind::ParentWithoutGuests } else { Kind::Parent };
@@ -130,12 +130,14 @@ impl Members {
         let mut entries: Vec<_> = owners.into_iter().map(by_mac).collect();
         entries.extend((1..=MAX_DEVICES).map(list_key).zip(devices));
         entries.push((list_key(PARENT_POSITION), parent));
-        entries.extend(self.host_vlans.iter().map(|HostVlan { tag, has_unknown }| {
-            let kind = if *has_unknown { Kind::Learned } else { Kind::Endpoint };
-            let position = VLAN_POSITION + tag.map_or(0, Vid::number);
-            (list_key(position), on_parent(&MacAddr::default(), kind))
+        entries.extend(self.host_vlans.iter().map(|vlan| {
+            let kind = if vlan.has_unknown { Kind::Learned } else { Kind::Endpoint };
+            (list_key(VLAN_POSITION + vlan.id()), on_parent(&MacAddr::default(), kind))
         }));
-        let object = Object::with_entries(BPF_OBJECT, &entries)?;
+        let object = Object::with_maps(BPF_OBJECT, |name, shape| match name {
+            locations::MAP_NAME => locations.map.share(),
+            _ => Map::with_entries(name, shape, &entries)?.share(),
+        })?;
         super::tc::attach(
             netlink,
             self.parent,

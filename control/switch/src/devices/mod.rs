@@ -93,12 +93,14 @@ impl Devices {
         context.ports.restore_unused_devices(context.plane);
     }
 
-    /// Restores the routes and filters that other programs have changed.
+    /// Restores the routes and filters that other programs have changed, and updates the filters'
+    /// learned addresses.
     pub(crate) fn repair(&mut self, has_link_events: bool, context: &Context<'_>) {
         self.reply_routes.install(context.instance, context.model());
         if has_link_events {
             self.parents.apply(context.model(), context.plane, context.ports, true);
         }
+        self.parents.share_learned_macs(context.model(), context.plane, context.ports);
     }
 
     /// Applies what had to wait for the end of a hot restart's old process.

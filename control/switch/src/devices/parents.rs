@@ -5,18 +5,20 @@
 mod bridge;
 mod filters;
 mod ipvlan;
+mod learning;
 mod macvlan;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use base::hash::fnv1a;
+use dataplane::time::Tick;
 use model::objects::Model;
 
-use crate::plane::{Plane, Ports};
+use crate::plane::{Plane, Port, Ports};
 use bridge::Bridges;
 pub(crate) use bridge::bridge_name_conflicts;
 use filters::Filters;
+use learning::ParentFdb;
 use macvlan::Macvlans;
 
 /// The Linux bridges, ipvlan MAC translations and macvlan filters that are installed on the host.
@@ -25,6 +27,8 @@ pub(crate) struct Parents {
     bridges: Bridges,
     ipvlan_filters: Filters<ipvlan::Translation>,
     macvlans: Macvlans,
+    /// When the addresses of the devices above the parents were last listed.
+    listed_at: Option<Tick>,
 }
 
 impl Parents {
@@ -34,8 +38,8 @@ impl Parents {
             Filters { handle: hash << 2 | 2, record_dir: state.join("ipvlan"), applied: None };
         let filters =
             Filters { handle: (hash | 1) << 2, record_dir: state.join("macvlan"), applied: None };
-        let macvlans = Macvlans { filters, warned_parents: BTreeSet::new() };
-        Self { bridges: Bridges::new(instance), ipvlan_filters, macvlans }
+        let macvlans = Macvlans::new(filters);
+        Self { bridges: Bridges::new(instance), ipvlan_filters, macvlans, listed_at: None }
     }
 
     /// Applies a model to the host's devices. With `has_link_events`, it also repairs changes by
@@ -48,11 +52,31 @@ impl Parents {
         has_link_events: bool,
     ) {
         // Do not change bridges during a hot restart: an old process of a released version has
-        // sockets bound to the bridge device.
+        // sockets bound to the bridge device. If the restart fails, that process also has to
+        // maintain the table of its macvlan filters.
         if !plane.is_taking_over() {
             self.bridges.update(model, has_link_events);
+            self.macvlans.update(model, ports);
         }
         ipvlan::update(&mut self.ipvlan_filters, model);
-        self.macvlans.update(model, ports);
+    }
+
+    /// Exchanges learned MAC addresses between the FDB and the kernel's side of each parent.
+    pub(crate) fn share_learned_macs(&mut self, model: &Model, plane: &Plane, ports: &Ports) {
+        // Only one process may change the FDB.
+        if plane.is_taking_over() {
+            return;
+        }
+        let (tables, now) = (plane.tables(), plane.now().tick());
+        // A listing waits for the RTNL lock, and no event announces a device in another namespace.
+        let is_listing_due = self.listed_at.replace(now) != Some(now);
+        for uplink in model.uplinks.values().filter(|uplink| uplink.has_device()) {
+            let fdb = ParentFdb { table: plane.fdb(), tables: &tables, uplink, now };
+            // With AF_XDP, the workers receive only the frames for heddle's addresses.
+            if is_listing_due && !ports.port(uplink.id).is_some_and(Port::uses_af_xdp) {
+                fdb.learn_upper_devices();
+            }
+            self.macvlans.share_learned_macs(&fdb);
+        }
     }
 }

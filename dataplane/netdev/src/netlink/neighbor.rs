@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage::{self, DelNeighbour, GetNeighbour, NewNeighbour};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage,
@@ -10,7 +11,7 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::route::RouteProtocol;
 use rustix::io::Errno;
-use wire::ids::MacAddr;
+use wire::ids::{GROUP_BIT, MacAddr};
 
 use super::address::address_family;
 use super::{Context, Error, Netlink, ignore_errnos};
@@ -155,11 +156,37 @@ impl Netlink {
         ignore_errnos(&[Errno::NOENT], self.modify(context, request, 0))
     }
 
+    /// The unicast addresses that a device receives besides its own: those of the macvlan and VLAN
+    /// devices above it, in any namespace.
+    pub fn secondary_macs(&mut self, index: u32) -> Result<Vec<MacAddr>, Error> {
+        let mut filter = NeighbourMessage::default();
+        filter.header.family = AddressFamily::Bridge;
+        filter.header.ifindex = index;
+        // Otherwise the kernel lists the forwarding tables of all devices.
+        self.set_strict_check(true)?;
+        let entries = self.dump_entries(index, filter);
+        self.set_strict_check(false)?;
+        let own = entries?.into_iter().filter(|it| it.header.flags.contains(NeighbourFlags::Own));
+        let macs = own.flat_map(|entry| entry.attributes).filter_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok().map(MacAddr),
+            _ => None,
+        });
+        Ok(macs.filter(|mac| mac.to_u64() & GROUP_BIT == 0).collect())
+    }
+
     fn dump_neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
-        let device = format!("device {index}");
-        let context = Context { operation: "list the neighbours of", device: &device };
         let mut filter = NeighbourMessage::default();
         filter.attributes.push(NeighbourAttribute::IfIndex(index));
+        self.dump_entries(index, filter)
+    }
+
+    fn dump_entries(
+        &mut self,
+        index: u32,
+        filter: NeighbourMessage,
+    ) -> Result<Vec<NeighbourMessage>, Error> {
+        let device = format!("device {index}");
+        let context = Context { operation: "list the neighbours of", device: &device };
         let request = GetNeighbour(filter);
         let entry_on_device = |message| match message {
             NewNeighbour(entry) if entry.header.ifindex == index => Some(entry),

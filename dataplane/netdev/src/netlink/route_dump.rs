@@ -63,7 +63,7 @@ impl Netlink {
         Ok(routes.filter(|route| route.header.address_family == family).collect())
     }
 
-    fn set_strict_check(&self, is_on: bool) -> Result<(), Error> {
+    pub(super) fn set_strict_check(&self, is_on: bool) -> Result<(), Error> {
         sockopt::set_strict_check(&self.socket, is_on).map_err(|errno| CONTEXT.socket_error(errno))
     }
 }

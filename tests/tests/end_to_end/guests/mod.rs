@@ -4,6 +4,7 @@ mod addressing;
 mod autoconfiguration;
 mod generated;
 mod host_member;
+mod host_unicast;
 mod hypervisors;
 mod lans;
 mod layouts;
@@ -127,6 +128,14 @@ impl<'a> Hosts<'a> {
     fn restart(&mut self, host: usize) {
         self.kill(host);
         self.site.start_heddle(host).unwrap();
+    }
+
+    /// Replaces the first host's process by a hot restart.
+    fn upgrade(&mut self) {
+        let report = self.on(0).run_json("upgrade --json");
+        assert_eq!(report["anew"], json!([]));
+        let pid = report["pid"].as_u64().unwrap().try_into().unwrap();
+        self.site.switches[0].as_mut().unwrap().follow(self.testbed.lab(), pid).unwrap();
     }
 }
 

@@ -65,13 +65,6 @@ impl Hosts<'_> {
         let switch = Switch::start(self.testbed.lab(), &self.hosts[0], &heddle(), &toml);
         self.site.switches[0] = Some(switch.unwrap());
     }
-
-    fn upgrade(&mut self) {
-        let report = self.on(0).run_json("upgrade --json");
-        assert_eq!(report["anew"], json!([]));
-        let pid = report["pid"].as_u64().unwrap().try_into().unwrap();
-        self.site.switches[0].as_mut().unwrap().follow(self.testbed.lab(), pid).unwrap();
-    }
 }
 
 fn datagram(from: u8, to: u8, port: u16, payload: &[u8]) -> Vec<u8> {

@@ -32,14 +32,14 @@ impl<T: PartialEq> Filters<T> {
         &mut self,
         desired: BTreeMap<String, T>,
         consequence: &str,
-        attach: impl Fn(&mut Netlink, u32, &T) -> Result<(), ipvlan::Error>,
+        mut attach: impl FnMut(&mut Netlink, u32, &T) -> Result<(), ipvlan::Error>,
     ) {
         let old_settings = self.applied.take();
         if old_settings.as_ref().is_none_or(|old| !old.keys().eq(desired.keys())) {
             self.remove_undesired(&desired);
         }
         for (parent, settings) in &desired {
-            let record_and_attach = || -> Result<(), Box<dyn Error>> {
+            let mut record_and_attach = || -> Result<(), Box<dyn Error>> {
                 fs::create_dir_all(&self.record_dir)?;
                 fs::write(self.record_dir.join(parent), "")?;
                 Ok(attach(&mut Netlink::open()?, self.handle, settings)?)

@@ -2,26 +2,34 @@
 //! from its macvlan devices, and from the parent itself the guests and the networks with
 //! `host_member`.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::ParentKind;
 use model::Uplink;
 use model::objects::Model;
-use netdev::macvlan::{HostVlan, Members};
+use netdev::macvlan::{HostVlan, Locations, Members};
 use netdev::netlink::{self, Netlink};
 use pipelines::tables::trunk::Tagging;
 
 use super::filters::Filters;
+use super::learning::ParentFdb;
 use crate::plane::{Port, Ports};
 
 #[derive(Debug)]
 pub(super) struct Macvlans {
-    pub(super) filters: Filters<Members>,
+    filters: Filters<Members>,
+    /// What the filters have learned, by the parent's index.
+    locations: BTreeMap<u32, Locations>,
     /// The parent devices for which the warning that AF_XDP bypasses these filters has been logged.
-    pub(super) warned_parents: BTreeSet<String>,
+    warned_parents: BTreeSet<String>,
 }
 
 impl Macvlans {
+    pub(super) const fn new(filters: Filters<Members>) -> Self {
+        Self { filters, locations: BTreeMap::new(), warned_parents: BTreeSet::new() }
+    }
+
     pub(super) fn update(&mut self, model: &Model, ports: &Ports) {
         let mut desired = match desired_filters(model) {
             Ok(desired) => desired,
@@ -44,9 +52,28 @@ impl Macvlans {
             );
         }
         let failure_effect = "the host does not reach the endpoints on its parent";
+        self.locations.retain(|index, _| desired.values().any(|members| members.parent == *index));
         self.filters.apply(desired, failure_effect, |netlink, handle, members| {
-            members.attach(netlink, handle)
+            let locations = match self.locations.entry(members.parent) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(Locations::new()?),
+            };
+            members.attach(netlink, handle, locations)
         });
+    }
+
+    /// Exchanges learned addresses between the FDB and a parent's filters, if it has any.
+    pub(super) fn share_learned_macs(&mut self, fdb: &ParentFdb<'_>) {
+        let parent = &fdb.uplink.device;
+        let members = self.filters.applied.as_ref().and_then(|applied| applied.get(parent));
+        let Some(members) = members else { return };
+        fdb.learn_card(members);
+        if let Some(locations) = self.locations.get_mut(&members.parent)
+            && let Err(error) =
+                locations.reconcile(|vlan, mac, heard| fdb.resolve(vlan, mac, heard))
+        {
+            tracing::warn!(parent, %error, "cannot update the MAC addresses of the parent's tc filters");
+        }
     }
 }
 

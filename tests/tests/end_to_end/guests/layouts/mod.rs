@@ -1,10 +1,11 @@
 //! Seeded layouts of a whole host: parents, LAN ports, VLANs, trunks, the host's own ports,
 //! containers, and guests with DHCP, static addresses or a second MAC address. The file is edited
-//! while every machine sends to every other. Linux bridges give the expected value: who reaches whom.
-//! `HEDDLE_SEED` selects other layouts.
+//! while every machine sends to every other. Linux bridges give the expected value: who reaches whom,
+//! and who receives each unicast frame. `HEDDLE_SEED` selects other layouts.
 
 mod file;
 mod layout;
+mod unicast;
 mod worlds;
 
 use std::sync::atomic::AtomicU8;
@@ -100,7 +101,9 @@ impl<'a> Traffic<'a> {
 
 fn compare(seed: u64) {
     let random = &mut Random::new(seed);
-    let mut layout = Layout::generate(random);
+    // Only every fourth layout has the host on a parent by chance.
+    let is_wanted = |layout: &Layout| seed.is_multiple_of(2) || layout.host_on_card().is_some();
+    let mut layout = std::iter::repeat_with(|| Layout::generate(random)).find(is_wanted).unwrap();
     eprintln!("HEDDLE_SEED={seed}: {layout:?}");
     let testbed = Testbed::empty();
     let (bridges, heddle) = (Bridges::build(&testbed, &layout), Heddle::build(&testbed, &layout));
@@ -115,6 +118,7 @@ fn compare(seed: u64) {
         let mut expected = kernel.observe(&layout, &layout.connected_pairs());
         expected.retain(|pair| !layout.keeps_apart(*pair));
         assert_eq!(heddle.observe(&layout, &expected), expected);
+        unicast::compare([kernel.world, heddle.world], &layout, &expected, edit, random);
     }
 }
 
