@@ -106,7 +106,7 @@ groups:
             reason!~"denied|isolated|no_route|rogue_dhcp|rogue_router|storm|punt_limit|client_limit|over_limit",
             reason!~"mtu_exceeded|hairpin|reserved_group|unknown_neighbor|not_tunneled|awaiting_records",
             reason!~"vip_standby|shared_probe|stale_egress|no_receiver|no_backend|no_queue|port_failed|port_full",
-            reason!~"unknown_vlan|untagged|malformed|group_source"
+            reason!~"unknown_vlan|untagged|malformed|group_source|lan_not_routed"
           }[5m])) > 1 > 0.05 * rate(heddle_port_received_packets_total[5m])
         for: 10m
         labels: { severity: warning }

@@ -138,6 +138,20 @@ fn other_network_of<'m>(
         .find(|network| !has_backend(own) && has_backend(network) && model.can_have_lan(network))
 }
 
+/// The ports whose LAN uses the host as its router, without `route_lan`.
+pub(crate) fn unrouted_lans(switch: &Switch) -> impl Iterator<Item = Check> {
+    let model = switch.inventory.objects();
+    switch.unrouted_packets().filter_map(move |(id, packets)| {
+        let name = switch.ports.port(id)?.name();
+        let port = &model.endpoints.get(name).filter(|port| !port.spec.route_lan)?.spec;
+        let keys = if port.lan { "`route_lan = true`" } else { "`lan` and `route_lan` to true" };
+        Some(Check::new("routing", name).warn(
+            format!("dropped {packets} packets of machines that use this host as their router"),
+            format!("to route and masquerade for the whole LAN, set {keys} on the port"),
+        ))
+    })
+}
+
 /// Reports a conntrack table that has no room left.
 pub(crate) fn full_table(switch: &Switch) -> Option<Check> {
     let table = switch.plane.connections();

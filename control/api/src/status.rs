@@ -207,6 +207,7 @@ impl Status {
         checks.extend(port_checks::endpoints(daemon.switch()));
         checks.extend(lan_checks::address_conflicts(daemon.switch().inventory.objects()));
         checks.extend(lan_checks::services(daemon));
+        checks.extend(lan_checks::unrouted_lans(daemon.switch()));
         checks.extend(lan_checks::full_table(daemon.switch()));
         checks.extend(dhcp_checks::all(daemon));
         checks.extend(port_checks::oversized(daemon.switch()));

@@ -35,6 +35,8 @@ pub struct NetworkDevice {
     /// Whether its endpoints keep their addresses as clients of its published ports, because access
     /// rules identify them by those.
     pub identifies_clients: bool,
+    /// Whether it leads to more than containers: a LAN, guests or the LANs of peers.
+    pub has_machines: bool,
     /// The released form of [`Self::network`].
     pub routing: Routing,
 }
@@ -75,6 +77,7 @@ impl NetworkDevice {
             is_internal: network.internal || network.is_on_lan(),
             is_isolated: network.isolated,
             identifies_clients: false,
+            has_machines: false,
             routing: Arc::clone(network).into(),
         }
     }

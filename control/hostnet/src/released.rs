@@ -79,6 +79,7 @@ impl HostSetup {
             devices: networks.devices.clone(),
             forwards: networks.forwards.clone(),
             last_drop_is_policy: networks.last_drop_is_policy,
+            shared_link_has_machines: false,
             closed_ports: Vec::new(),
             floating: Vec::new(),
             site_links: Vec::new(),

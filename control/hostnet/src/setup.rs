@@ -42,6 +42,8 @@ pub struct HostSetup {
     pub forward_other: bool,
     /// The name prefix of every device that is not a Linux bridge.
     pub prefix: String,
+    /// Whether a network that [has machines](NetworkDevice::has_machines) uses the shared link.
+    pub shared_link_has_machines: bool,
     /// The networks' own devices.
     pub devices: Vec<NetworkDevice>,
     /// The published ports, with their DNAT targets.

@@ -172,6 +172,9 @@ pub(super) struct EndpointKeys {
     /// A LAN is behind this port of kind device: its hosts use their own addresses.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     lan: Option<bool>,
+    /// Make this host a router with NAT for all machines on that LAN. Default: false.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    route_lan: Option<bool>,
     /// Allow it to send only from its own addresses. Default: the network's setting.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     anti_spoof: Option<bool>,

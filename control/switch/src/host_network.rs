@@ -2,6 +2,7 @@
 //! published ports. The `hostnet` crate applies it to the kernel.
 
 mod floating;
+mod machines;
 mod migration;
 mod neighbors;
 mod networks;
@@ -453,6 +454,7 @@ fn desired_setup(
     let mut setup =
         setup::from_model(model, settings, routes, networks::port_forwards(model, routes))?;
     setup.devices = networks::devices(model, settings, routes, is_served);
+    machines::mark(&mut setup, model, routes);
     Some(setup)
 }
 
@@ -487,6 +489,7 @@ fn affects_host(changes: &[Change], model: &Model) -> bool {
     let depends_on_backends =
         |service: &Arc<Service>| publishes_locally(service) || service.spec.is_container_port();
     changes.is_empty()
+        || changes.iter().any(|change| machines::is_affected(change, model))
         || changes.iter().any(|change| match change {
             Change::EndpointAdded(endpoint)
             | Change::EndpointRemoved(endpoint)

@@ -92,6 +92,9 @@ pub fn remedy(reason: Reason) -> &'static str {
         UNLISTED_DESTINATION => {
             "Add the subnet to `subnets` of the port of kind `host`, or set `hub = true` in the network."
         }
+        LAN_NOT_ROUTED => {
+            "Give the machine another router, or set `route_lan = true` on the port of its LAN."
+        }
         NO_NEXT_HOP => {
             "The host needs a route to the peer with a reachable next hop: `heddle show peers` shows what is wrong."
         }

@@ -69,6 +69,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     UNLISTED_SOURCE = "unlisted_source", "A peer on a routed link sent from an address outside its `subnets` and `link_address`.";
     UNLISTED_DESTINATION = "unlisted_destination", "A peer on a routed link sent to an address outside this host's `subnets`, or to another peer although this host is no hub.";
     SPOOFED_CLAIM = "spoofed_claim", "An endpoint with anti-spoofing sent a heddle host's claim of a floating address.";
+    LAN_NOT_ROUTED = "lan_not_routed", "A machine on a LAN used this host as its router, and is not a service's backend.";
 }
 
 /// The first number of the host stack's drop reasons, well above those of the forwarding pipeline.

@@ -73,6 +73,7 @@ fn route_kernel_frame<T: Trace>(
             if !allows_remote_kernel(tables, from) {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             }
+            super::lan_routing::check_for_kernel(tables, from, packet)?;
             let addresses = set_gateway_mac(from, addresses, packet);
             nat::translate::<T>(state, tables, from, addresses, packet)?;
             Break(send_to_kernel::<T>(state, tables, from, packet))

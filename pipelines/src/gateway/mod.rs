@@ -3,6 +3,7 @@
 
 pub mod host;
 pub(crate) mod host_port;
+mod lan_routing;
 pub mod route;
 
 use std::net::IpAddr;
@@ -105,6 +106,7 @@ fn receive<T: Trace>(
     let exit = tables.exit.as_deref();
     let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
     if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
+        lan_routing::check_for_kernel(tables, from, packet)?;
         return Break(bridge::host_port::send_to_kernel::<T>(state, tables, from, packet));
     }
     if gateway.owns(address) {

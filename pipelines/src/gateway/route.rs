@@ -9,7 +9,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, ipv4, ipv6};
 
-use super::host;
+use super::{host, lan_routing};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::icmp::{error, too_big};
@@ -56,11 +56,14 @@ pub fn pass<T: Trace>(
             send_icmp_error(state, IcmpCause::NoHost, packet)
         }
         None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
-            Some(exit) if host::is_routed_back(tables, from, packet) => {
+            Some(exit) => {
+                lan_routing::check_port(tables, from, packet)?;
+                if !host::is_routed_back(tables, from, packet) {
+                    return snat::leave::<T>(state, tables, from, exit, packet);
+                }
                 snat::snat_if_needed::<T>(state, tables, from, exit, packet)?;
                 host::leave::<T>(state, tables, from, exit, packet)
             }
-            Some(exit) => snat::leave::<T>(state, tables, from, exit, packet),
             None => send_icmp_error(state, IcmpCause::NoRoute, packet),
         },
     }

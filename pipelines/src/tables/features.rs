@@ -21,6 +21,8 @@ impl Features {
     pub const STANDBY: Self = Self(1 << 5);
     /// The port leads to a physical LAN.
     pub const CARD: Self = Self(1 << 6);
+    /// The host routes for all machines behind this card.
+    pub const ROUTES_LAN: Self = Self(1 << 23);
     /// The port closes a loop, and passes only loop probes.
     pub const BLOCKED: Self = Self(1 << 7);
     /// MAC addresses are learned from tunnels, where anti-spoofing is off. On a peer's port, this

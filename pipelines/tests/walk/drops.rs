@@ -114,6 +114,8 @@ fn every_drop_reason_is_covered_by_a_test() {
     tested.extend(["early_fragment", "overlapping_fragment", "awaiting_records"]);
     // In `service_lan`:
     tested.insert("vip_standby");
+    // In `host`:
+    tested.insert("lan_not_routed");
     // In `address_conflicts`:
     tested.insert("shared_probe");
     for (reason, port, frame) in spoofing_cases().into_iter().chain(non_spoofing_cases()) {

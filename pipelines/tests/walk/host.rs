@@ -1,6 +1,7 @@
 //! Routing between endpoints and the host's kernel, without NAT.
 
-use pipelines::tables::Limits;
+use pipelines::tables::services::{ExternalBackend, Lan};
+use pipelines::tables::{Features, Limits};
 
 use crate::egress_nat::add_egress_nat;
 use crate::prelude::*;
@@ -42,6 +43,36 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
             assert_eq!(bench.send(HOST, &reply).only(0), expected);
         }
     }
+}
+
+#[test]
+fn a_lan_is_routed_only_for_its_backends_or_with_the_key() {
+    const MACHINE: MacAddr = MacAddr([2, 0, 0, 0, 0, 111]);
+    let [backend, client] = ["10.0.9.111", "10.0.9.112"].map(ip);
+    let mut bench = bench().and(|tables| {
+        let card = tables.port_mut(0);
+        (card.identity, card.learns) = (None, true);
+        card.bars = card.bars.with(Features::CARD, true);
+        let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(ip(GATEWAYS[0])));
+        let backends = vec![ExternalBackend::new(backend.into(), MACHINE, subnet)];
+        let lan = Lan::new(backends, Vec::new(), Vec::new(), None);
+        let services = Services::default().with_lan(Some(lan), &Services::default());
+        tables.segment_mut(SECURED).services = Some(Arc::new(services));
+    });
+    let from = |mac, source: IpAddr| {
+        let remote = ip(REMOTE_IPS[usize::from(source.is_ipv6())]);
+        packet([mac, GATEWAY], [(source, 6767), (remote, 443)], UDP, b"out")
+    };
+    for source in [client, ip("fd00:9::112"), address(0, false), address(1, false)] {
+        bench.send(0, &from(MACHINE, source)).assert_dropped("lan_not_routed");
+    }
+    assert_eq!(bench.send(0, &from(MACHINE, backend)).ports(), [HOST]);
+    assert_eq!(bench.send(0, &from(mac(0), address(0, false))).ports(), [HOST]);
+    bench.change(|tables| {
+        let card = tables.port_mut(0);
+        card.bars = card.bars.with(Features::ROUTES_LAN, true);
+    });
+    assert_eq!(bench.send(0, &from(MACHINE, client)).ports(), [HOST]);
 }
 
 #[test]

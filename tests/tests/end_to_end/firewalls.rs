@@ -265,6 +265,103 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     assert_eq!(firewalld.zone_of("br-hd-+").as_deref(), Some("block"));
 }
 
+/// Adds a LAN to the network `web`. Its machine has the number 67, and the gateway as its router.
+fn add_lan(testbed: &Testbed) -> Container {
+    let lan = testbed.add_namespace("card");
+    add_port_veth(testbed.host(), "card", &lan, &Plan::addresses_of(1, 67));
+    for gateway in Plan::addresses_of(1, 1) {
+        lan.exec(&format!("ip route add default via {gateway}"));
+    }
+    lan
+}
+
+fn add_lan_port(testbed: &Testbed) {
+    let device = host_veth_name("card");
+    testbed
+        .run(&format!("endpoint create card --network web --kind device --device {device} --lan"));
+}
+
+test_cases! {
+    a_lan_is_routed_only_with_the_key_through_its_networks_device: check_lan_routing(false),
+    a_lan_is_routed_only_with_the_key_through_the_shared_link: check_lan_routing(true),
+}
+
+fn check_lan_routing(has_host_port: bool) {
+    let (mut testbed, remote) = set_up_host();
+    set_drop_policy(&testbed, "nft");
+    testbed.launch();
+    let lan = add_lan(&testbed);
+    add_lan_port(&testbed);
+    if has_host_port {
+        testbed.run("endpoint create mgmt --network web --kind host");
+    }
+    wait_for_traffic(&testbed, &remote);
+    wait_for_server(&lan, ("10.200.1.200", PORT));
+    let is_routed = || OUTSIDE_IPS.map(|address| can_connect(lan.netns(), address, PORT));
+    let has_advice = || testbed.show("status")["problems"].to_string().contains("`route_lan");
+    assert_eq!(is_routed(), [false; 2]);
+    wait_until("`status` names the key", has_advice);
+
+    testbed.run("endpoint update card --route-lan");
+    wait_for_eq("the LAN is routed", &[true; 2], is_routed);
+    assert!(!has_advice());
+    assert_contains(&testbed.error_of("endpoint update card --lan=false"), "`lan = true`");
+    testbed.run("network create closed --subnet 10.0.9.0/24 --internal");
+    assert_contains(&testbed.error_of("endpoint update card --network closed"), "route_lan");
+    let mut stream = open(&lan, (OUTSIDE_IPS[0], PORT));
+    testbed.run("endpoint update card --route-lan=false");
+    let drops = testbed.drops("lan_not_routed");
+    stream.write_all(b"67").unwrap();
+    testbed.wait_for_drops("lan_not_routed", drops + 1);
+    assert_eq!(is_routed(), [false; 2]);
+
+    let machine = Plan::address_of(1, 67, V4);
+    testbed.run(&format!("service create far --network web --port {PORT} --backend {machine}"));
+    wait_for_eq("the backend's address is routed", &[true, false], is_routed);
+}
+
+#[test]
+fn firewalld_opens_to_lans_and_guests_only_what_the_default_zone_opens() {
+    let (mut testbed, remote) = set_up_host();
+    echo::serve(testbed.host().netns(), PORT, 0);
+    let lan = add_lan(&testbed);
+    let firewalld = Firewalld::start(testbed.host().netns());
+    testbed.launch_program(&firewalld.heddle_wrapper());
+    testbed.run("network create other --subnet 10.0.9.0/24");
+    let wait_for_zone = |device: &str, zone: Option<&str>| {
+        wait_within(&format!("the zone of {device} is {zone:?}"), TIMEOUT * 6, || {
+            firewalld.zone_of(device).as_deref() == zone
+        });
+    };
+    let wait_for_port = |is_open: bool| {
+        wait_within(&format!("the host's port is open: {is_open}"), TIMEOUT * 6, || {
+            can_connect(lan.netns(), "10.200.1.1", PORT) == is_open
+        });
+    };
+    // Version 0.6.0 leaves this binding too.
+    wait_for_zone("br-hd-+", Some("trusted"));
+    add_lan_port(&testbed);
+    wait_for_zone("br-hd-web", Some("heddle"));
+    wait_for_zone("br-hd-other", Some("trusted"));
+    assert_eq!(firewalld.zone_of("br-hd-+"), None);
+    wait_for_traffic(&testbed, &remote);
+    assert_explained_as_unblocked(&testbed);
+    wait_for_server(&lan, ("10.200.1.200", PORT));
+    assert!(!can_connect(lan.netns(), "10.200.1.1", PORT));
+    for (verb, is_open) in [("add", true), ("remove", false)] {
+        firewalld.run(&format!("--{verb}-port={PORT}/tcp"));
+        wait_for_port(is_open);
+    }
+
+    testbed.run("guest create vm --network other");
+    wait_for_zone("br-hd-other", Some("heddle"));
+    testbed.run("endpoint rm vm");
+    testbed.run("endpoint rm card");
+    wait_for_zone("br-hd-+", Some("trusted"));
+    wait_for_zone("br-hd-web", None);
+    wait_for_zone("br-hd-other", None);
+}
+
 test_cases! {
     forwarding_works_if_docker_starts_before_heddle: check_beside_docker(true),
     forwarding_works_if_docker_starts_after_heddle: check_beside_docker(false),

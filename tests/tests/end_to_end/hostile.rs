@@ -42,8 +42,8 @@ fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
 fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
     // Drop reasons that cannot occur here: this setup has no other workers, failing or limited
     // devices, device queues or host stack. It sends fewer than 2^32 packets, removes no backend,
-    // delays no reply, awaits no records, holds every VIP, and has no routed link and no other
-    // heddle on a LAN.
+    // delays no reply, awaits no records, holds every VIP, and has no routed link, no LAN port and no
+    // other heddle on a LAN.
     let unreachable_reasons = [
         engine_drops::HANDOFF_FULL,
         engine_drops::PORT_FAILED,
@@ -57,6 +57,7 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         drops::VIP_STANDBY,
         drops::SHARED_PROBE,
         drops::SPOOFED_CLAIM,
+        drops::LAN_NOT_ROUTED,
         drops::UNLISTED_SOURCE,
         drops::UNLISTED_DESTINATION,
     ];

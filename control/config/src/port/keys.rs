@@ -57,6 +57,9 @@ keys! {
     /// [A LAN is behind this port](vlans.md#lan-ports) of kind device. As on a Linux bridge, its
     /// hosts use their own addresses, and their MAC addresses are learned.
     lan: bool = BOOLEAN, default: false, json: Self::lan.unless_default(port.lan);
+    /// Make this host [a router with NAT](egress-nat.md#routing-for-a-lan) for all machines behind
+    /// this LAN port. Otherwise it routes only for the backends of services.
+    route_lan: bool = BOOLEAN, default: false, json: Self::route_lan.unless_default(port.route_lan);
     /// Let the port send only from its own MAC and IP addresses. Set it to false for a [router or a
     /// firewall](vlans.md#routers-and-firewalls). The default is the network's setting, and false
     /// for the kind host.

@@ -69,6 +69,8 @@ pub struct PortConfig {
     pub mirror: Option<Mirror>,
     /// Whether a LAN is behind the port, whose hosts use addresses that heddle does not know.
     pub lan: bool,
+    /// Whether the host routes for all machines on that LAN.
+    pub route_lan: bool,
     /// The key `anti_spoof`, if it is set. [`Self::has_anti_spoof`] has the setting in effect.
     pub anti_spoof: Option<bool>,
     /// Whether the endpoint's DHCP server may serve the guests of this host.
@@ -133,6 +135,8 @@ impl PortConfig {
         }
         if port.lan {
             fields.forbid(&["anti_spoof"], "with `lan = true`", "for ports without a LAN");
+        } else if port.route_lan {
+            fields.conflict("route_lan", true, "a port with `lan = true`");
         }
         if !port.is_host() {
             fields.forbid(&["subnets"], "with this `kind`", "with kind = \"host\"");
@@ -163,6 +167,7 @@ impl PortConfig {
             name,
             device,
             lan,
+            route_lan: fields.get(Keys::route_lan),
             anti_spoof: fields.explicit(Keys::anti_spoof),
             addresses: fields.list(Keys::address),
             subnets: read_site_subnets(fields, Keys::subnets),

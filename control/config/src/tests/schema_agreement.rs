@@ -159,6 +159,7 @@ name    = "card"
 kind    = "device"
 device  = "eth2"
 lan     = false
+route_lan = false
 
 [[port]]
 network = "web"

@@ -17,6 +17,11 @@ pub(super) fn network_conflicts(port: &PortConfig, network: &NetworkConfig) -> V
             format!("a network without `{key}`, with which the host has no other device");
         problems.push(conflict("network", format!("`{}`", network.name), expected));
     }
+    if port.route_lan && !network.has_egress() {
+        let expected = "a port of a network with egress: with a `gateway`, and not `internal`, a \
+                        VLAN or on a `parent`";
+        problems.push(conflict("route_lan", true, expected));
+    }
     if let Some(subnet) = port.subnets.first().filter(|_| network.overlay.is_none()) {
         problems.push(conflict("subnets", subnet, "a port of an overlay network"));
     }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use config::{Firewall, GatewayMode};
 use ipnet::IpNet;
 
+use super::firewalld::{Zone, Zones};
 use super::iptables::Allow;
 use super::names::is_plain_name;
 use super::packet::Version;
 use super::report::Traffic;
-use crate::{HostSetup, Transit};
+use crate::{HostSetup, NetworkDevice, Transit};
 
 /// The traffic that other firewalls have to forward.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -60,6 +61,31 @@ impl Access {
         rules
     }
 
+    /// The firewalld zones of the devices that have allow rules. Only containers are trusted.
+    pub(super) fn zones(&self, setup: &HostSetup) -> Zones {
+        let zone = |has_machines| if has_machines { Zone::Own } else { Zone::Trusted };
+        let is_tap = |device: &&NetworkDevice| !device.is_bridge && is_plain_name(&device.name);
+        let rules = [Version::V4, Version::V6].map(|version| self.allow_rules(setup, version));
+        let mut zones = Zones::new();
+        for name in rules.into_iter().flatten().filter_map(Allow::into_source) {
+            let has_machines = if name == self.device {
+                setup.shared_link_has_machines
+            } else if !name.ends_with('+') {
+                // Any other name than a bridge's is that of a link.
+                setup.devices.iter().all(|device| device.name != name || device.has_machines)
+            } else if setup.devices.iter().filter(is_tap).any(|device| device.has_machines) {
+                // firewalld does not prefer a name to a wildcard, so each device is bound by name.
+                let taps = setup.on_link().filter(is_tap);
+                zones.extend(taps.map(|device| (device.name.clone(), zone(device.has_machines))));
+                continue;
+            } else {
+                false
+            };
+            zones.insert(name, zone(has_machines));
+        }
+        zones
+    }
+
     pub(crate) fn from_setup(setup: &HostSetup) -> Self {
         let transits = setup
             .transits
@@ -86,4 +112,22 @@ fn source_subnets(setup: &HostSetup, transit: &Transit) -> Vec<IpNet> {
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());
     let prefixes: Vec<_> = subnets.map(|subnet| subnet.prefix).collect();
     if prefixes.is_empty() { vec![transit.heddle.into()] } else { prefixes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SiteLink;
+
+    #[test]
+    fn a_link_and_a_shared_link_with_machines_are_not_trusted() {
+        let subnets = vec!["10.0.9.0/24".parse().unwrap()];
+        let access = Access { subnets, adds_rules: true, ..Access::empty("out".to_owned()) };
+        let site_links = vec![SiteLink { device: "sites".to_owned(), is_v4: true }];
+        let mut setup = HostSetup { site_links, ..HostSetup::default() };
+        let zones = |setup: &HostSetup| ["out", "sites"].map(|name| access.zones(setup)[name]);
+        assert_eq!(zones(&setup), [Zone::Trusted, Zone::Own]);
+        setup.shared_link_has_machines = true;
+        assert_eq!(zones(&setup), [Zone::Own; 2]);
+    }
 }

@@ -10,6 +10,7 @@ mod blocker;
 mod docker_isolation;
 mod evaluate;
 mod firewalld;
+mod firewalld_zone;
 mod iptables;
 mod names;
 mod onward;
@@ -48,7 +49,7 @@ pub enum Error {
     /// `iptables` or `firewall-cmd` failed.
     #[error(transparent)]
     Program(#[from] ProgramError),
-    /// The file that records heddle's firewalld binding cannot be written or removed.
+    /// A file for heddle's firewalld bindings or its zone cannot be written or removed.
     #[error("cannot update {}: {source}", path.display())]
     Marker {
         /// The file.

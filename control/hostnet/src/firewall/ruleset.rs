@@ -165,13 +165,22 @@ impl Table {
     /// chains.
     pub(super) fn has_zone(&self, device: &str) -> bool {
         let stage = Stage::new(&Packet::from_device(device), Hook::Input, 0, false);
+        self.zone_bindings().any(|condition| condition.is_satisfied(&stage) == Some(true))
+    }
+
+    /// Like [`Self::has_zone`], but a wildcard does not count.
+    pub(super) fn has_zone_by_name(&self, device: &str) -> bool {
+        let name = format!("{device}\0");
+        self.zone_bindings().flat_map(device_names).any(|bound| bound.starts_with(name.as_bytes()))
+    }
+
+    fn zone_bindings(&self) -> impl Iterator<Item = &Condition> {
         let is_dispatch =
             |name: &str| name.ends_with("INPUT_ZONES") || name.ends_with("INPUT_POLICIES");
-        let dispatch_chains = self.chains.iter().filter(|(name, _)| is_dispatch(name));
+        let dispatch_chains = self.chains.iter().filter(move |(name, _)| is_dispatch(name));
         let rules = dispatch_chains.flat_map(|(_, chain)| &chain.rules);
-        rules.flat_map(|rule| &rule.conditions).any(|condition| {
-            condition.tests_field(Field::InputName) && condition.is_satisfied(&stage) == Some(true)
-        })
+        let conditions = rules.flat_map(|rule| &rule.conditions);
+        conditions.filter(|condition| condition.tests_field(Field::InputName))
     }
 }
 

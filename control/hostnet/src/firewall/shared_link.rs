@@ -10,6 +10,7 @@ use netdev::netlink::nftables::Hook;
 
 use super::Error;
 use super::blocker::{Blocker, Outcome};
+use super::firewalld::Zone;
 use super::iptables::is_heddle_rule;
 use super::packet::{Connection, Device, Field, Original, Packet, Version};
 use super::read;
@@ -167,13 +168,16 @@ fn link_rules_in_chain(
 /// Reports a firewalld zone that the administrator has assigned to `device`, unless the per-network
 /// devices have a zone too.
 fn shared_link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
-    let is_trusted_binding = |rule: &Rule| {
+    let is_heddles = |chain: &str| {
+        [Zone::Trusted, Zone::Own].iter().any(|zone| chain.ends_with(&format!("_{}", zone.name())))
+    };
+    let is_own_binding = |rule: &Rule| {
         let mut names = rule.conditions.iter().flat_map(device_names);
-        matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
+        matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if is_heddles(to))
             && names.any(|name| name.starts_with(device.as_bytes()))
     };
     let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
-    let is_restricted = table.has_zone(device) && !rules.any(is_trusted_binding);
+    let is_restricted = table.has_zone(device) && !rules.any(is_own_binding);
     (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
         rule_label: "a zone of firewalld".to_owned(),
         match_text: format!("the device {device}"),

@@ -13,9 +13,8 @@ use netdev::netlink::nftables::Nftables;
 
 use super::access::Access;
 use super::docker_isolation;
-use super::iptables::Allow;
+use super::firewalld_zone::OwnZone;
 use super::names::unusable_name;
-use super::packet::Version;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
@@ -56,6 +55,7 @@ impl Watcher {
             devices: setup.devices.clone(),
             site_links: setup.site_links.clone(),
             last_drop_is_policy: setup.last_drop_is_policy,
+            shared_link_has_machines: setup.shared_link_has_machines,
             ..HostSetup::default()
         };
         self.set_desired(Some((access, without_forwards)));
@@ -179,6 +179,7 @@ pub(super) struct Reconciler {
     has_changed: bool,
     /// When to verify or repeat the last rule edits, and the number of attempts so far.
     next_retry: Option<(Instant, u32)>,
+    own_zone: OwnZone,
     warnings: Warnings,
     /// The failures that have been logged since the last change.
     logged_errors: Vec<String>,
@@ -231,10 +232,9 @@ impl Reconciler {
         let tables = self.ruleset.tables.iter();
         let mut results: Vec<_> =
             tables.clone().map(isolate).chain(tables.map(edit_table)).collect();
-        let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
-        let zones = rules.filter_map(Allow::into_source);
+        let zones = self.access.zones(&self.setup);
         let state_dir = self.state_dir.as_deref();
-        results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state_dir));
+        results.push(firewalld::reconcile(&self.ruleset, &zones, &mut self.own_zone, state_dir));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
             self.log_failure("cannot update the allow rules", &error);

@@ -30,6 +30,7 @@ pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoin
     // The gateway, NAT and a parent's native VLAN need untagged frames.
     let only_bridges = network.spec.subnets.is_empty() && network.spec.parent.is_none();
     row.bars = row.bars.with(Features::CARD, true).with(Features::KEEPS_PRIORITY_TAG, only_bridges);
+    row.bars = row.bars.with(Features::ROUTES_LAN, endpoint.spec.route_lan);
     // The fast path leaves DHCP to the slow path only for a port with this feature.
     if model.snoops_dhcp_on_lan_ports(&network.spec.name) {
         row.bars = row.bars.with(Features::TRUSTED_DHCP, true);

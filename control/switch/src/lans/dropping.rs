@@ -27,7 +27,7 @@ const THRESHOLD: u64 = 8 * DROP_WEIGHT;
 const CAPACITY: u64 = 60;
 
 /// Drops that do not indicate a fault of the receiving port.
-const EXPECTED: [Reason; 23] = [
+const EXPECTED: [Reason; 24] = [
     // The configuration asks for them.
     drops::DENIED,
     drops::ISOLATED,
@@ -49,9 +49,10 @@ const EXPECTED: [Reason; 23] = [
     drops::VIP_STANDBY,
     drops::STALE_EGRESS,
     engine::NO_RECEIVER,
-    // Loops, services and egress ports have their own findings. A guest that is stopped is no
-    // fault.
+    // Loops, unrouted LANs, services and egress ports have their own findings. A guest that is
+    // stopped is no fault.
     drops::LOOP,
+    drops::LAN_NOT_ROUTED,
     drops::NO_BACKEND,
     engine::NO_QUEUE,
     engine::PORT_FAILED,
@@ -61,8 +62,8 @@ const EXPECTED: [Reason; 23] = [
 const EXPECTED_ON_PARENTS: [Reason; 5] =
     [drops::UNKNOWN_VLAN, drops::UNTAGGED, drops::MALFORMED, drops::GROUP_SOURCE, drops::TOO_BIG];
 
-/// How long a port is reported after its last frame above an MTU, in seconds.
-const OVERSIZED_SECS: u32 = 60;
+/// How long a port is reported after the last of its [`Recent`] drops, in seconds.
+const RECENT_SECS: u32 = 60;
 
 /// A port, or the tunnel from a peer, that drops nearly all that it receives.
 #[derive(Debug, Clone, Copy)]
@@ -91,12 +92,15 @@ struct Record {
     /// The port's drop counters that are not zero.
     drops: BTreeMap<Reason, u64>,
     bucket: Bucket,
-    oversized: Oversized,
+    /// The frames above an MTU.
+    oversized: Recent,
+    /// The packets of a LAN that the host does not route for.
+    unrouted: Recent,
 }
 
-/// The frames above an MTU, since the last quiet period.
+/// The drops of one reason, since the last quiet period.
 #[derive(Debug, Default)]
-struct Oversized {
+struct Recent {
     frames: u64,
     quiet_secs: u32,
 }
@@ -117,7 +121,16 @@ impl Dropping {
 
     /// The ports that have recently received frames above an MTU, with the number of those.
     pub(crate) fn oversized(&self) -> impl Iterator<Item = (PortId, u64)> {
-        let counts = self.records.iter().map(|(port, record)| (*port, record.oversized.frames));
+        self.recent(|record| &record.oversized)
+    }
+
+    /// The ports whose LAN has recently used the host as its router, with the number of packets.
+    pub(crate) fn unrouted(&self) -> impl Iterator<Item = (PortId, u64)> {
+        self.recent(|record| &record.unrouted)
+    }
+
+    fn recent(&self, drops: fn(&Record) -> &Recent) -> impl Iterator<Item = (PortId, u64)> {
+        let counts = self.records.iter().map(move |(port, record)| (*port, drops(record).frames));
         counts.filter(|(_, frames)| *frames > 0)
     }
 
@@ -146,15 +159,15 @@ impl Dropping {
         self.sample(plane, ports, model);
         for record in self.records.values_mut() {
             record.bucket = Bucket::default();
-            record.oversized = Oversized::default();
+            (record.oversized, record.unrouted) = Default::default();
         }
     }
 }
 
 impl Record {
     fn new(identity: &Arc<PortCounters>) -> Self {
-        let (frames, drops, bucket, oversized) = Default::default();
-        Self { identity: Arc::clone(identity), frames, drops, bucket, oversized }
+        let (frames, drops, bucket, oversized, unrouted) = Default::default();
+        Self { identity: Arc::clone(identity), frames, drops, bucket, oversized, unrouted }
     }
 
     fn update(&mut self, counters: &[Arc<PortCounters>], is_parent: bool, elapsed_secs: u32) {
@@ -163,9 +176,12 @@ impl Record {
         // An idle port's drop counters are not read: there may be thousands of ports.
         let mut new_drops = if new_frames == 0 { Vec::new() } else { self.read_drops(counters) };
         let forwarded = new_frames.saturating_sub(new_drops.iter().map(|(_, count)| count).sum());
+        let count_of = |wanted| {
+            new_drops.iter().find(|(reason, _)| *reason == wanted).map_or(0, |(_, count)| *count)
+        };
         // Only these had a known receiver. A card also receives large frames for other machines.
-        let answered = new_drops.iter().find(|(reason, _)| *reason == drops::MTU_EXCEEDED);
-        self.oversized.add(answered.map_or(0, |(_, count)| *count), elapsed_secs);
+        self.oversized.add(count_of(drops::MTU_EXCEEDED), elapsed_secs);
+        self.unrouted.add(count_of(drops::LAN_NOT_ROUTED), elapsed_secs);
         new_drops.retain(|(reason, _)| !is_expected(*reason, is_parent));
         self.bucket.add(&new_drops, forwarded, elapsed_secs);
     }
@@ -185,11 +201,11 @@ impl Record {
     }
 }
 
-impl Oversized {
+impl Recent {
     fn add(&mut self, frames: u64, elapsed_secs: u32) {
         self.frames += frames;
         self.quiet_secs = if frames > 0 { 0 } else { self.quiet_secs.saturating_add(elapsed_secs) };
-        if self.quiet_secs >= OVERSIZED_SECS {
+        if self.quiet_secs >= RECENT_SECS {
             self.frames = 0;
         }
     }

@@ -150,6 +150,11 @@ impl Switch {
         self.lans.dropping.oversized()
     }
 
+    /// The ports whose LAN has recently used the host as its router, with the number of packets.
+    pub fn unrouted_packets(&self) -> impl Iterator<Item = (PortId, u64)> {
+        self.lans.dropping.unrouted()
+    }
+
     /// The ports and tunnels that drop nearly all that they receive.
     pub fn dropping_ports(&self) -> impl Iterator<Item = dropping::Finding> {
         self.lans.dropping.findings()

@@ -178,6 +178,24 @@ fn server_with_the_gateways_address_reaches_the_lan_of_a_peer_only_with_the_key(
 }
 
 #[test]
+fn server_does_not_route_for_the_lan_of_a_peer() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::start(&testbed, Fabric::StaticOverlay, 2);
+    let desktop = link_office(&hosts, &format!("{SUBNET} --gateway 10.0.9.2 --host-member"));
+    let outside = ip("192.0.2.1");
+    add_addresses(&hosts.lan, "br0", &[outside]);
+    serve(&hosts.lan, ECHO_PORT, 0);
+    wait_for_server(&desktop, (address(HOST), ECHO_PORT));
+    desktop.exec("ip route add default via 10.0.9.2");
+    assert_unreachable(&desktop, outside);
+    // Remote endpoints reply to the server's kernel at this address.
+    let relay = pipelines::nat::published::RELAY_MAC;
+    desktop.exec(&format!("ip neighbour replace 10.0.9.2 dev eth0 lladdr {relay}"));
+    assert_unreachable(&desktop, outside);
+    hosts.on(0).wait_for_drops("lan_not_routed", 1);
+}
+
+#[test]
 fn server_with_a_host_port_reaches_the_lan_of_a_peer() {
     let testbed = Testbed::empty();
     let hosts = Hosts::start(&testbed, Fabric::StaticOverlay, 2);
