@@ -71,7 +71,8 @@ impl SwarmAddresses {
 
     /// The underlay for a `configured` one. `current` is the device in use.
     pub(crate) fn underlay(&self, configured: &Underlay, current: Option<&str>) -> Underlay {
-        let mut underlay = underlay_choice::choose(configured, self.data_path(), current);
+        let mut underlay =
+            underlay_choice::choose(configured, &self.directory, self.data_path(), current);
         let is_fixed = configured.named_device().is_some() || configured.address.is_some();
         if self.is_enabled && (is_fixed || self.data_path.is_none()) {
             underlay.advertise = underlay.advertise.or(self.nat_address);

@@ -57,13 +57,14 @@ impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let file = Configuration::load(&self.config_path)?;
-        let host = file.host.clone();
+        let (host, key_exchange_port) = (file.host.clone(), file.encryption.port);
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &file);
         let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
         grant_read_only_access(&AllowedClients::of_host(&host.viewers), &local.host().api);
         let result = apply_host_keys(&mut local.switch, &host);
         local.exit_on_error(result)?;
+        local.switch.set_key_exchange_port(key_exchange_port);
         // A start leaves the host's routes and rules to its first plan.
         local.switch.route_swarm_subnets(host.route_swarm_subnets);
         let reloaded = Reloaded {

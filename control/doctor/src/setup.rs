@@ -303,7 +303,8 @@ pub fn assumed_configuration() -> Configuration {
 /// errors that would keep the daemon from starting.
 pub fn plan_first_start(config: &Configuration) -> Result<Model, Vec<PlanError>> {
     let mut config = config.clone();
-    config.underlay = config.underlay.map(|underlay| choose(&underlay, None, None));
+    config.underlay =
+        config.underlay.map(|underlay| choose(&underlay, &config.host.state, None, None));
     let (mut desired, mut skipped) = Desired::of(&config, &[]);
     desired.add_host_links(&config.outside, &mut skipped);
     desired.exclude_ports(base::host_listeners::ports());

@@ -28,7 +28,8 @@ pub fn choose_cpus(config: &Configuration) -> Vec<Option<usize>> {
     }
     // The affinity mask reflects the cpuset; `available_parallelism` also reflects a CPU quota.
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let underlay = config.underlay.as_ref().map(|underlay| choose(underlay, None, None));
+    let underlay =
+        config.underlay.as_ref().map(|underlay| choose(underlay, &config.host.state, None, None));
     let underlay = underlay.iter().filter_map(config::Underlay::named_device);
     let parents = config.networks.iter().filter_map(|network| network.parent.as_ref());
     let mut devices = underlay.chain(parents.map(|parent| &*parent.device));

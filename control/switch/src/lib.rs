@@ -12,7 +12,7 @@
 //! | `devices` | the ports' devices, Linux bridges, the filters of parents, and [`isolation`] |
 //! | `lans` | link states, [`loops`], [`duplicates`], [`dropping`] ports, multicast groups, and services on a LAN |
 //! | [`host_network`] | routes, NAT and published ports in the host's kernel |
-//! | `tunnels` | next hops, path MTUs and [keepalives](keepalive) |
+//! | `tunnels` | next hops, path MTUs, [keepalives](keepalive), and the routes and the filter of routed sites |
 //! | `services` | health and connection counts of backends |
 //!
 //! | other module | contents |
@@ -23,6 +23,7 @@
 //! | [`adjacency`], [`sa`], [`nat_traversal`], `host_routes` | the compiler's input beside the model: next hops, ESP SAs, NAT mappings, the host's routes |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, ports, XDP attach |
 //! | [`underlay_choice`] | the underlay's device, if the configuration names none |
+//! | `lasting_table` | nftables tables that hold while heddle is down, and from the boot on |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //!
 //! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
@@ -40,6 +41,7 @@ mod host_addresses;
 pub mod host_network;
 mod host_routes;
 mod lans;
+mod lasting_table;
 mod lifecycle;
 mod lower_devices;
 pub mod nat_traversal;
@@ -66,6 +68,7 @@ pub use released::worker_count;
 pub use services::{AbortedConnections, Health, Readiness, recount_backends};
 pub use tunnels::keepalive;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,6 +136,11 @@ struct Parts<'a> {
     services: &'a mut Services,
 }
 
+/// The prefix of the aliases of all devices that the instance with this state directory creates.
+fn alias_prefix(state: &Path) -> String {
+    format!("heddle:{}:", state.display())
+}
+
 impl Switch {
     /// Starts the data plane for the host's settings, without any networks. In a hot restart,
     /// `handoff` is the old process's state.
@@ -144,7 +152,7 @@ impl Switch {
             handoff.as_mut().map(|(handoff, files)| handoff.take_ports(files)).unwrap_or_default();
         let inherited_cores = handoff.as_ref().map(|(handoff, _)| handoff.cores.clone());
         let cores = inherited_cores.unwrap_or_else(|| cores::choose_cpus(config));
-        let alias_prefix = format!("heddle:{}:", config.host.state.display());
+        let alias_prefix = alias_prefix(&config.host.state);
         let settings = Settings {
             cores: cores.clone(),
             memory: usize::try_from(config.host.memory.0).unwrap_or(usize::MAX),
@@ -171,7 +179,7 @@ impl Switch {
             access: AccessControl::default(),
             devices: Devices::new(&alias_prefix, &config.host.state),
             lans: Lans::new(random_u64()?),
-            tunnels: Tunnels::default(),
+            tunnels: Tunnels::new(&alias_prefix, config),
             services: Services::default(),
             paths: PeerPaths::default(),
             process: Process {

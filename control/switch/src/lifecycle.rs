@@ -141,7 +141,7 @@ impl Switch {
         self.ports.reservations.set_forwards(Vec::new());
         let (parts, mut context) = self.split();
         parts.devices.remove_all(&mut context)?;
-        parts.tunnels.close(context.instance);
+        parts.tunnels.close(&context);
         self.plane.conntrack.tables.discard();
         if let Err(error) = self.plane.port_resources_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");

@@ -1,12 +1,19 @@
 //! Chooses the underlay's device if the configuration names none: that of the swarm's data path, or
-//! else that of the default route.
+//! else that of the default route. It is never a device that heddle has created.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use config::Underlay;
+use ipnet::IpNet;
 use netdev::netlink::Netlink;
+use netdev::netlink::host_route::HostRoute;
+use netdev::netlink::route::NoRoute;
 use serde::{Deserialize, Serialize};
+
+use crate::plane::created_name;
 
 /// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default
 /// route.
@@ -14,6 +21,7 @@ const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
 ];
+const LOOPBACK_INDEX: u32 = 1;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where a Docker swarm sends the overlay traffic for this host.
@@ -56,8 +64,13 @@ impl DataPath {
 
 /// Completes a `configured` underlay that names no device. `current` is the device in use, which
 /// stays while there is no default route. If no device is found, the result names none either, and
-/// its port waits.
-pub fn choose(configured: &Underlay, path: Option<&DataPath>, current: Option<&str>) -> Underlay {
+/// its port waits. `state` is the instance's state directory.
+pub fn choose(
+    configured: &Underlay,
+    state: &Path,
+    path: Option<&DataPath>,
+    current: Option<&str>,
+) -> Underlay {
     let mut underlay = configured.clone();
     if configured.named_device().is_some() {
         return underlay;
@@ -80,8 +93,11 @@ pub fn choose(configured: &Underlay, path: Option<&DataPath>, current: Option<&s
         None => path.and_then(|path| path.device.clone()),
     };
     let like = configured.address.or(path.map(|path| path.address));
-    let device = known_device.or_else(|| host.default_device(like));
-    underlay.device = device.or(current.map(str::to_owned)).unwrap_or_default();
+    let instance = &crate::alias_prefix(state);
+    let known_device = known_device.filter(|device| !host.is_own(device, instance));
+    let device = known_device.or_else(|| host.default_device(like, instance));
+    let device = device.or(current.map(str::to_owned));
+    underlay.device = device.or_else(|| host.bypass_device(instance)).unwrap_or_default();
     if let Some(path) = path {
         // DHCP may have replaced the address since the node joined.
         let address = address.or_else(|| host.first_address(&underlay.device, path.address));
@@ -100,17 +116,20 @@ pub(crate) struct Watcher {
     pub(crate) has_link_events: bool,
     last_check: Option<Instant>,
     addresses: Vec<(u32, IpAddr)>,
+    /// For each of [`DEFAULT_ROUTE_PROBES`].
+    lookups: [Lookup; 2],
+    is_captured: [bool; 2],
     default_devices: [Option<u32>; 2],
 }
 
 impl Watcher {
-    pub(crate) fn has_changed(&mut self) -> bool {
+    pub(crate) fn has_changed(&mut self, instance: &str) -> bool {
         if self.last_check.is_some_and(|time| time.elapsed() < MIN_CHECK_INTERVAL) {
             return false;
         }
         self.last_check = Some(Instant::now());
         let Ok(mut netlink) = Netlink::open() else { return false };
-        let devices = DEFAULT_ROUTE_PROBES.map(|probe| route_device(&mut netlink, probe));
+        let devices = [0, 1].map(|version| self.default_device(&mut netlink, version, instance));
         let mut has_changed = std::mem::replace(&mut self.default_devices, devices) != devices;
         if self.has_link_events
             && let Some(addresses) = routable_addresses(&mut netlink)
@@ -121,6 +140,84 @@ impl Watcher {
         }
         has_changed
     }
+
+    /// Queries a device only when the route has changed.
+    fn default_device(
+        &mut self,
+        netlink: &mut Netlink,
+        index: usize,
+        instance: &str,
+    ) -> Option<u32> {
+        let probe = DEFAULT_ROUTE_PROBES[index];
+        let lookup = Lookup::of(netlink, probe);
+        if std::mem::replace(&mut self.lookups[index], lookup) != lookup {
+            self.is_captured[index] = lookup.is_captured(netlink, instance);
+        }
+        if self.is_captured[index] {
+            hidden_default_device(netlink, probe, instance)
+        } else {
+            lookup.device()
+        }
+    }
+}
+
+/// Where the kernel routes one of [`DEFAULT_ROUTE_PROBES`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Lookup {
+    #[default]
+    Nowhere,
+    Unreachable,
+    Device(u32),
+}
+
+impl Lookup {
+    fn of(netlink: &mut Netlink, probe: IpAddr) -> Self {
+        match netlink.route(probe, None) {
+            // The order of IPv6 next hops varies between lookups.
+            Ok(Ok(route)) => {
+                route.hops.iter().map(|hop| hop.device).min().map_or(Self::Nowhere, Self::Device)
+            }
+            Ok(Err(NoRoute::Unreachable)) => Self::Unreachable,
+            _ => Self::Nowhere,
+        }
+    }
+
+    const fn device(self) -> Option<u32> {
+        if let Self::Device(index) = self { Some(index) } else { None }
+    }
+
+    /// Whether a route into one of heddle's devices hides the uplink's. A peer's subnets are
+    /// unreachable while the device of their link is missing.
+    fn is_captured(self, netlink: &mut Netlink, instance: &str) -> bool {
+        self == Self::Unreachable
+            || self.device().is_some_and(|index| is_own(netlink, index, instance))
+    }
+}
+
+/// The device of the best default route that leads into none of heddle's devices, in the IP
+/// version of `like`.
+fn hidden_default_device(netlink: &mut Netlink, like: IpAddr, instance: &str) -> Option<u32> {
+    let is_default =
+        |route: &HostRoute| route.prefix.1 == 0 && route.prefix.0.is_ipv4() == like.is_ipv4();
+    first_foreign_device(netlink, instance, is_default)
+}
+
+/// The device of the first selected route that is not one of heddle's. The kernel lists the routes
+/// of one prefix in the order of their metrics.
+fn first_foreign_device(
+    netlink: &mut Netlink,
+    instance: &str,
+    is_selected: impl Fn(&HostRoute) -> bool,
+) -> Option<u32> {
+    let routes = netlink.main_routes().ok()?.into_iter().map(|(route, _)| route);
+    let mut devices = routes.filter(is_selected).filter_map(|route| route.device);
+    let mut seen = BTreeSet::from([LOOPBACK_INDEX]);
+    devices.find(|index| seen.insert(*index) && !is_own(netlink, *index, instance))
+}
+
+fn is_own(netlink: &mut Netlink, index: u32, instance: &str) -> bool {
+    let link = netlink.link_at(index).ok().flatten();
+    link.is_some_and(|link| created_name(&link, instance).is_some())
 }
 
 /// Queries of the host's devices.
@@ -143,20 +240,46 @@ impl HostLinks {
     /// The device that has `address`, unless that carries no traffic, as in a routed fabric where
     /// hosts have their address on `lo`.
     fn device_with(&mut self, address: IpAddr) -> Option<String> {
-        const LOOPBACK_INDEX: u32 = 1;
         let index = self.index_with(address).filter(|index| *index != LOOPBACK_INDEX)?;
         let link = self.netlink.link_at(index).ok()??;
         (link.kind.as_deref() != Some("dummy")).then_some(link.name)
     }
 
+    fn is_own(&mut self, device: &str, instance: &str) -> bool {
+        let index = self.netlink.index_of(device);
+        index.is_some_and(|index| is_own(&mut self.netlink, index, instance))
+    }
+
     /// The device of the default route. The IP version of `like` is tried first, or else IPv4.
-    fn default_device(&mut self, like: Option<IpAddr>) -> Option<String> {
+    fn default_device(&mut self, like: Option<IpAddr>, instance: &str) -> Option<String> {
         let netlink = &mut self.netlink;
         let mut probes = DEFAULT_ROUTE_PROBES;
         if like.is_some_and(|address| address.is_ipv6()) {
             probes.reverse();
         }
-        let index = probes.into_iter().find_map(|probe| route_device(netlink, probe))?;
+        let index = probes.into_iter().find_map(|probe| {
+            let lookup = Lookup::of(netlink, probe);
+            let is_captured = lookup.is_captured(netlink, instance);
+            if is_captured {
+                hidden_default_device(netlink, probe, instance)
+            } else {
+                lookup.device()
+            }
+        })?;
+        Some(netlink.link_at(index).ok()??.name)
+    }
+
+    /// If a route into one of heddle's devices has replaced the default route, the tunnel needs a
+    /// route to its peer that bypasses it. This is the device of such a route.
+    fn bypass_device(&mut self, instance: &str) -> Option<String> {
+        let netlink = &mut self.netlink;
+        let mut probes = DEFAULT_ROUTE_PROBES.into_iter();
+        probes.find(|probe| Lookup::of(netlink, *probe).is_captured(netlink, instance))?;
+        let is_to_one_host = |route: &HostRoute| {
+            route.has_gateway && route.prefix.1 == IpNet::from(route.prefix.0).prefix_len()
+        };
+        let index = first_foreign_device(netlink, instance, is_to_one_host)
+            .or_else(|| first_foreign_device(netlink, instance, |route| route.has_gateway))?;
         Some(netlink.link_at(index).ok()??.name)
     }
 
@@ -166,11 +289,6 @@ impl HostLinks {
         let addresses = self.addresses.iter().filter(|(device, _)| *device == index);
         addresses.map(|(_, address)| *address).find(|ip| ip.is_ipv4() == like.is_ipv4())
     }
-}
-
-fn route_device(netlink: &mut Netlink, destination: IpAddr) -> Option<u32> {
-    // The order of IPv6 next hops varies between lookups.
-    netlink.route(destination, None).ok()?.ok()?.hops.iter().map(|hop| hop.device).min()
 }
 
 fn routable_addresses(netlink: &mut Netlink) -> Option<Vec<(u32, IpAddr)>> {

@@ -6,7 +6,6 @@
 //! down, and a boot at which it fails to start. Both stay until the port is removed. A device
 //! that the host uses itself gets neither.
 
-mod boot_script;
 mod namespace;
 mod table;
 
@@ -14,12 +13,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use base::hash::fnv1a;
 use config::{Firewall, PortDevice};
 use model::objects::{Change, Endpoint, Model};
 use netdev::netlink::LinkEvents;
 use thiserror::Error;
 
+use crate::lasting_table::instance_hash;
 use crate::plane::netns_path;
 use namespace::{Filter, Namespace};
 use table::NameTable;
@@ -62,10 +61,10 @@ impl Isolation {
     /// Reads which devices an earlier process has isolated. Nothing changes until
     /// [`Self::reconcile`].
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
-        let hash = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default();
+        let hash = instance_hash(instance);
         // The other tc filters of an instance have handles that are not multiples of 8.
         let filter = Filter::new((hash | 1) << 3, state.join("isolated"));
-        let table = NameTable::new(format!("heddle-ports-{hash:08x}"), state);
+        let table = NameTable::new(instance, state);
         Self { namespaces: filter.read_records(), filter, table, is_outdated: true }
     }
 
@@ -116,7 +115,7 @@ impl Isolation {
         self.namespaces.retain(|_, namespace| namespace.is_in_use());
         let host = self.namespaces.get(&None).filter(|_| firewall != Firewall::Off);
         self.table.note_shared(host.into_iter().flat_map(Namespace::shared_devices));
-        self.table.apply(host.into_iter().flat_map(Namespace::unshared_devices).collect());
+        self.table.apply(host.into_iter().flat_map(Namespace::unshared_devices));
     }
 
     pub(crate) fn exposures(&self) -> impl Iterator<Item = (&str, &Exposure)> {

@@ -169,8 +169,12 @@ impl EngineDevice {
 /// endpoint name. They are left over from a process that died.
 pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
-        let name = link.alias.as_deref().and_then(|alias| alias.strip_prefix(prefix));
-        let is_heddle_kind = ["tun", "veth"].map(Some).contains(&link.kind.as_deref());
-        is_heddle_kind && name.is_some_and(|name| !is_known(name))
+        created_name(link, prefix).is_some_and(|name| !is_known(name))
     })?)
+}
+
+/// The rest of the alias of a TAP or veth that the instance with this alias prefix has created.
+pub(crate) fn created_name<'l>(link: &'l Link, prefix: &str) -> Option<&'l str> {
+    let is_heddle_kind = ["tun", "veth"].map(Some).contains(&link.kind.as_deref());
+    link.alias.as_deref()?.strip_prefix(prefix).filter(|_| is_heddle_kind)
 }

@@ -103,6 +103,7 @@ pub(crate) use derive_spec::container_device;
 pub use derive_spec::locate_device;
 pub(crate) use derive_spec::{can_offload, netns_path};
 pub use device::DeviceError;
+pub(crate) use engine_device::created_name;
 pub use engine_device::remove_forgotten;
 pub use error::PlaneError;
 pub(crate) use guest_device::HOST_NETNS;

@@ -6,7 +6,7 @@ pub mod keepalive;
 mod next_hops;
 mod path_mtu;
 mod problems;
-mod site_routes;
+mod sites;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
+use config::Configuration;
 use dataplane::ids::PortId;
 use keys::{Batch, PathEvent, PeerId};
 use model::RoutedLink;
@@ -24,7 +25,7 @@ use protocols::pmtu::{self, PathChange, Prober};
 
 use crate::adjacency::{PeerPaths, Rerouted};
 use crate::nat_traversal::NegotiatedPath;
-use crate::part::{Context, Part, Phase, Transition};
+use crate::part::{Context, Part, Phase, Transition, affects_ports};
 use crate::plane::Device;
 use crate::{Switch, SwitchError, compile, underlay_choice};
 use keepalive::{Fault, Keepalives};
@@ -32,7 +33,6 @@ use next_hops::{NextHopTracker, peer_by_port};
 use path_mtu::PmtuTracker;
 
 /// The monitors that keep the paths to all peers current.
-#[derive(Default)]
 pub(crate) struct Tunnels {
     next_hops: NextHopTracker,
     pmtu: PmtuTracker,
@@ -42,7 +42,7 @@ pub(crate) struct Tunnels {
     hubs: hubs::Hubs,
     /// The routed links that the tables have.
     routed_links: Vec<RoutedLink>,
-    site_routes: site_routes::SiteRoutes,
+    sites: sites::Sites,
     path_watcher: underlay_choice::Watcher,
     was_underlay_open: bool,
 }
@@ -68,6 +68,11 @@ impl Switch {
     /// Applies `host.keepalive`.
     pub fn set_keepalive_interval(&mut self, interval: Duration) {
         self.tunnels.keepalive_interval = interval;
+    }
+
+    /// Applies `encryption.port`.
+    pub fn set_key_exchange_port(&mut self, port: u16) {
+        self.tunnels.sites.set_key_exchange_port(port);
     }
 
     /// The seconds in which a tunnel with rare keepalives has missed none.
@@ -140,7 +145,7 @@ impl Switch {
     /// Whether the host's addresses or its default route have changed since the last call that
     /// returned true.
     pub fn have_paths_changed(&mut self) -> bool {
-        self.tunnels.path_watcher.has_changed()
+        self.tunnels.path_watcher.has_changed(&self.process.alias_prefix)
     }
 
     /// The path MTU prober; `None` without an underlay.
@@ -175,6 +180,7 @@ impl Part for Tunnels {
             Phase::Finish => {
                 self.update_underlay(context)?;
                 self.update_routed_links(context)?;
+                self.sites.follow(affects_ports(changes), context);
                 self.hubs.follow(context)?;
             }
             _ => {}
@@ -184,6 +190,20 @@ impl Part for Tunnels {
 }
 
 impl Tunnels {
+    pub(crate) fn new(instance: &str, config: &Configuration) -> Self {
+        Self {
+            next_hops: NextHopTracker::default(),
+            pmtu: PmtuTracker::default(),
+            keepalives: Keepalives::default(),
+            keepalive_interval: Duration::ZERO,
+            hubs: hubs::Hubs::default(),
+            routed_links: Vec::new(),
+            sites: sites::Sites::new(instance, config),
+            path_watcher: underlay_choice::Watcher::default(),
+            was_underlay_open: false,
+        }
+    }
+
     /// Call it about once a second.
     pub(crate) fn maintain(&mut self, context: &Context<'_>) {
         self.pmtu.note_traffic(context.model(), context.plane);
@@ -197,35 +217,26 @@ impl Tunnels {
     ) -> Result<(), SwitchError> {
         self.path_watcher.has_link_events |= has_link_events;
         self.retry_prober(context);
-        self.update_site_routes(has_link_events, context);
+        self.sites.reconcile(has_link_events, context);
         self.update_next_hops(context)?;
         self.update_underlay(context)
     }
 
     /// Removes what heddle has added to the kernel for its next hops and routed links.
-    pub(crate) fn close(&mut self, instance: &str) {
+    pub(crate) fn close(&mut self, context: &Context<'_>) {
         self.next_hops.close();
-        self.site_routes.update(instance, &[], true);
+        self.sites.close(context);
     }
 
     fn update_routed_links(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
         let model = context.model();
-        let has_changed = self.routed_links != model.routed_links();
-        if has_changed {
+        if self.routed_links != model.routed_links() {
             let mut tables = (*context.plane.tables()).clone();
             compile::put_routed_links(&mut tables, &self.routed_links, model);
             context.plane.publish(tables)?;
             self.routed_links = model.routed_links().to_vec();
         }
-        self.update_site_routes(has_changed, context);
         Ok(())
-    }
-
-    /// A host that has never had an underlay has no such routes to remove.
-    fn update_site_routes(&mut self, is_urgent: bool, context: &Context<'_>) {
-        if context.model().underlay.is_some() || is_urgent && self.site_routes.is_in_use() {
-            self.site_routes.update(context.instance, &self.routed_links, is_urgent);
-        }
     }
 
     fn install_negotiated_sas(

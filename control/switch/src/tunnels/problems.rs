@@ -8,7 +8,7 @@ use model::objects::Peer;
 
 use super::hubs::network_of;
 use super::next_hops::peer_by_port;
-use super::site_routes;
+use super::sites;
 use crate::Switch;
 
 impl Switch {
@@ -30,20 +30,23 @@ impl Switch {
             let name = &link.network.spec.name;
             let mut report =
                 |problem, fix| problems.push(Warning::new("network", name, problem, fix));
-            if let Some(error) = &self.tunnels.site_routes.error {
-                report(format!("its routes cannot be set: {error}"), "run `heddle doctor`");
+            for (part, error) in self.tunnels.sites.errors() {
+                report(format!("its {part} cannot be set: {error}"), "run `heddle doctor`");
             }
-            for (subnet, device) in site_routes::other_routes(link).unwrap_or_default() {
+            let other_routes = sites::other_routes(model, &self.paths, link);
+            for (subnet, device) in other_routes.unwrap_or_default() {
                 let problem =
                     format!("the host has another route to a peer's {subnet}, through {device}");
-                report(problem, "give each site its own subnets");
+                let fix = "give each site its own subnets, and list this site's in the port's \
+                           `subnets`: a peer's packets may not take that route";
+                report(problem, fix);
             }
             let subnets = || link.peers.iter().flat_map(|it| &it.peer.spec.subnets);
             for peer in model.peers.values() {
                 let Some(address) = self.paths.address(peer) else { continue };
                 let captor = subnets()
                     .find(|subnet| subnet.contains(&address))
-                    .filter(|_| site_routes::is_routed_into(link, address) == Some(true));
+                    .filter(|_| sites::is_routed_into(link, address) == Some(true));
                 if let Some(subnet) = captor {
                     let problem = format!(
                         "its route to {subnet} takes the tunnel's own packets to {}",

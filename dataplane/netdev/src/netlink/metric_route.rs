@@ -1,4 +1,4 @@
-//! Static routes of the main table that their owner recognises by their metric.
+//! Routes of the main table that their owner recognises by their metric.
 
 use std::net::IpAddr;
 
@@ -26,12 +26,15 @@ pub struct MetricRoute {
     pub via: Option<(IpAddr, u32)>,
     /// The source address of the host's own packets.
     pub source: Option<IpAddr>,
+    /// Whether its protocol is `kernel` instead of `static`.
+    has_kernel_protocol: bool,
 }
 
 impl MetricRoute {
-    /// A route of type `unreachable`.
+    /// A route of type `unreachable`. It has the protocol `kernel`, because systemd-networkd removes
+    /// all other routes without a device that it has not configured (`ManageForeignRoutes=`).
     pub const fn unreachable(prefix: Prefix, metric: u32) -> Self {
-        Self { prefix, metric, via: None, source: None }
+        Self { prefix, metric, via: None, source: None, has_kernel_protocol: true }
     }
 
     /// A route through a next hop that is on the link of the device with this index.
@@ -41,7 +44,7 @@ impl MetricRoute {
         hop: (IpAddr, u32),
         source: Option<IpAddr>,
     ) -> Self {
-        Self { prefix, metric, via: Some(hop), source }
+        Self { prefix, metric, via: Some(hop), source, has_kernel_protocol: false }
     }
 
     fn parse(route: &RouteMessage) -> Option<Self> {
@@ -57,13 +60,18 @@ impl MetricRoute {
         }
         let via = gateway.zip(device);
         let is_known = via.is_some() || route.header.kind == RouteType::Unreachable;
-        is_known.then_some(Self { prefix: paths::prefix(route)?, metric, via, source })
+        let has_kernel_protocol = route.header.protocol == RouteProtocol::Kernel;
+        let prefix = paths::prefix(route)?;
+        is_known.then_some(Self { prefix, metric, via, source, has_kernel_protocol })
     }
 
     fn to_message(self) -> RouteMessage {
         let (gateway, index) = self.via.unzip();
         let mut route = route_message(self.prefix, gateway, index.unwrap_or(0));
         route.header.scope = RouteScope::Universe;
+        if self.has_kernel_protocol {
+            route.header.protocol = RouteProtocol::Kernel;
+        }
         if self.via.is_some() {
             route.header.flags = RouteFlags::Onlink;
         } else {
@@ -81,9 +89,11 @@ impl MetricRoute {
 impl Netlink {
     /// The routes that have one of these metrics.
     pub fn metric_routes(&mut self, metrics: &[u32]) -> Result<Vec<MetricRoute>, Error> {
-        let filter =
-            RouteFilter { protocol: RouteProtocol::Static, ..RouteFilter::table(MAIN_TABLE) };
-        let routes = self.dump_routes(filter)?;
+        let mut routes = Vec::new();
+        for protocol in [RouteProtocol::Static, RouteProtocol::Kernel] {
+            let filter = RouteFilter { protocol, ..RouteFilter::table(MAIN_TABLE) };
+            routes.append(&mut self.dump_routes(filter)?);
+        }
         let routes = routes.iter().filter_map(MetricRoute::parse);
         Ok(routes.filter(|route| metrics.contains(&route.metric)).collect())
     }

@@ -33,6 +33,8 @@ pub(super) fn tables_matching(
     let mut tables = BTreeMap::new();
     for ListedChain { id, hook, drops: policy_drops } in nftables.chains()? {
         let version = match id.family {
+            // The filter of routed sites drops only what must not leave in clear.
+            1 if id.table.starts_with("heddle-sites-") => continue,
             1 if !own_names.contains(&id.table) => None,
             2 => Some(Version::V4),
             10 => Some(Version::V6),

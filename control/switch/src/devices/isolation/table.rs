@@ -2,97 +2,102 @@
 //! those that do not exist yet.
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::path::Path;
 
-use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Key, Nftables, Rule, Set, Table};
+use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Key, Rule, Set};
 
-use super::boot_script::BootScript;
+use crate::lasting_table::boot_script::{PORTS_SECTION, table_commands};
+use crate::lasting_table::{Contents, LastingTable};
 
 const SET_NAME: &str = "devices";
+const CHAIN_NAME: &str = "prerouting";
 /// Ahead of reassembly and conntrack (`NF_IP_PRI_RAW_BEFORE_DEFRAG`).
 const PRIORITY: i32 = -450;
 
 #[derive(Debug)]
 pub(super) struct NameTable {
-    name: String,
-    boot_script: BootScript,
+    table: LastingTable<Names>,
     /// The devices that the host has used while this process ran. The boot script leaves them out:
     /// a shutdown removes their addresses, and the host needs them again at the next boot.
     were_shared: BTreeSet<String>,
-    nftables: Option<Nftables>,
-    /// The devices in the table; `None` until a previous process's table has been replaced or
-    /// removed.
-    applied: Option<Vec<String>>,
-    /// The generation of the ruleset in which the table was last checked.
-    generation: Option<u32>,
+}
+
+/// The names of the devices to isolate.
+#[derive(Debug, PartialEq, Eq)]
+struct Names {
+    now: Vec<String>,
+    at_boot: Vec<String>,
 }
 
 impl NameTable {
-    pub(super) fn new(name: String, state: &Path) -> Self {
-        Self {
-            name,
-            boot_script: BootScript::new(state),
-            were_shared: BTreeSet::new(),
-            nftables: None,
-            applied: None,
-            generation: None,
-        }
+    pub(super) fn new(instance: &str, state: &Path) -> Self {
+        Self { table: LastingTable::new(instance, state), were_shared: BTreeSet::new() }
     }
 
     pub(super) fn note_shared<'a>(&mut self, devices: impl Iterator<Item = &'a str>) {
         self.were_shared.extend(devices.map(str::to_owned));
     }
 
-    /// Installs the table for `devices`, or removes it if there are none. It also restores a table
-    /// that another program has flushed.
-    pub(super) fn apply(&mut self, devices: Vec<&str>) {
-        let is_applied = self.applied.as_ref().is_some_and(|applied| *applied == devices);
-        if is_applied && (devices.is_empty() || !self.was_flushed()) {
-            return;
-        }
-        let devices: Vec<_> = devices.into_iter().map(str::to_owned).collect();
-        let result = if devices.is_empty() { self.remove() } else { self.install(&devices) };
-        if let Err(error) = result {
-            tracing::warn!(table = self.name, %error, "cannot update the nftables table");
-        }
-        self.applied = Some(devices);
+    /// Installs the table for `devices`, or removes it if there are none.
+    pub(super) fn apply<'a>(&mut self, devices: impl Iterator<Item = &'a str>) {
+        let now = Vec::from_iter(devices.map(str::to_owned));
+        let at_boot = now.iter().filter(|name| !self.were_shared.contains(*name));
+        let at_boot = at_boot.cloned().collect();
+        self.table.apply((!now.is_empty()).then_some(Names { now, at_boot }));
     }
+}
 
-    fn was_flushed(&mut self) -> bool {
-        let Some(nftables) = &mut self.nftables else { return false };
-        let generation = nftables.generation().ok();
-        std::mem::replace(&mut self.generation, generation) != generation
-            && nftables.rules(Some(&self.name)).is_ok_and(|rules| rules.is_empty())
-    }
+impl Contents for Names {
+    const KIND: &'static str = PORTS_SECTION;
+    const FILTERS_ARP: bool = true;
 
-    fn install(&mut self, devices: &[String]) -> Result<(), Box<dyn Error>> {
+    fn chain(&self) -> (Chain, Vec<(String, Set)>) {
         let chain = Chain {
-            name: "prerouting",
+            name: CHAIN_NAME,
             kind: ChainKind::Filter,
             hook: Hook::Prerouting,
             priority: PRIORITY,
             rules: vec![Rule::new([], Action::Drop).if_in(Key::Input, SET_NAME)],
         };
-        let table = Table { name: self.name.clone(), chains: vec![chain], ..Table::default() };
-        let sets = [(SET_NAME.to_owned(), Set::Devices(devices.to_vec()))];
-        let names = devices.iter().map(String::as_str);
-        let at_boot: Vec<_> = names.filter(|name| !self.were_shared.contains(*name)).collect();
-        let script_result = self.boot_script.write(&self.name, PRIORITY, &at_boot);
-        let nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
-        let nftables = self.nftables.insert(nftables);
-        nftables.replace_with(&table, &sets)?;
-        nftables.replace_arp(&table, &sets)?;
-        Ok(script_result?)
+        (chain, vec![(SET_NAME.to_owned(), Set::Devices(self.now.clone()))])
     }
 
-    fn remove(&mut self) -> Result<(), Box<dyn Error>> {
-        if self.nftables.is_none() && !self.boot_script.exists() {
-            return Ok(());
+    fn boot_commands(&self, table: &str) -> String {
+        let mut names = Vec::new();
+        for device in &self.at_boot {
+            // nft's strings cannot contain a quote, and give the other two a meaning.
+            if device.contains(['"', '*', '\\']) {
+                tracing::warn!(
+                    device,
+                    "nft cannot name this device, so only heddle's start isolates it"
+                );
+            } else {
+                names.push(format!("\"{device}\""));
+            }
         }
-        let mut nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
-        nftables.remove(&self.name)?;
-        nftables.remove_arp(&self.name)?;
-        Ok(self.boot_script.remove()?)
+        if names.is_empty() {
+            return String::new();
+        }
+        let rules = [format!("iifname {{ {} }} drop", names.join(", "))];
+        let tables = [("inet", "prerouting"), ("arp", "input")].map(|(family, hook)| {
+            table_commands(&format!("{family} {table}"), CHAIN_NAME, (hook, PRIORITY), &rules)
+        });
+        tables.concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_nft_would_interpret_are_left_out() {
+        let script = |devices: &[&str]| {
+            let at_boot = devices.iter().copied().map(str::to_owned).collect();
+            Names { now: Vec::new(), at_boot }.boot_commands("t")
+        };
+        let text = script(&["eth1", "a\";flush", "eth*", "b;c"]);
+        assert_eq!(text.matches(r#"iifname { "eth1", "b;c" } drop"#).count(), 2, "{text}");
+        assert_eq!(script(&["eth*"]), "");
     }
 }

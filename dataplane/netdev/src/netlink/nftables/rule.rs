@@ -38,8 +38,13 @@ pub enum Match {
     Input(String),
     /// The kind of the input device, such as `bridge`.
     InputKind(&'static str),
+    /// There is no input device. In [`Hook::Postrouting`](super::Hook), only routed packets have one
+    /// (Linux 5.5).
+    NoInput,
     /// The name of the output device.
     Output(String),
+    /// The kind of the output device.
+    OutputKind(&'static str),
     /// The IP version: IPv4 if true.
     IsIpv4(bool),
     /// The transport protocol.
@@ -54,6 +59,8 @@ pub enum Match {
     DestinationPorts(RangeInclusive<u16>),
     /// The destination port is in a named set. It needs a [`Match::Protocol`] before it.
     DestinationPortIn(String),
+    /// The type of an ICMP or ICMPv6 message. It needs a [`Match::Protocol`] before it.
+    IcmpType(u8),
     /// The conntrack state is one of these [`state`] bits.
     State(u32),
     /// The connection has one of these [`status`] bits.
@@ -335,6 +342,8 @@ impl Match {
             Self::Input(name) => match_meta(6, &padded_name(name)),
             Self::Output(name) => match_meta(7, &padded_name(name)),
             Self::InputKind(kind) => match_meta(26, &padded_name(kind)),
+            Self::OutputKind(kind) => match_meta(27, &padded_name(kind)),
+            Self::NoInput => match_meta(4, &[0; 4]),
             Self::IsIpv4(is_v4) => match_meta(15, &[nfproto(*is_v4)]),
             Self::Protocol(protocol) => match_meta(16, &[*protocol]),
             Self::Source(prefix) => match_prefix(*prefix, SOURCE_OFFSETS, must_match),
@@ -343,6 +352,9 @@ impl Match {
             Self::DestinationPorts(range) => match_port(2, range_expr(range, must_match)),
             Self::DestinationPortIn(set) => {
                 match_port(2, set_lookup(set, u32_attr(5, u32::from(!must_match))))
+            }
+            Self::IcmpType(kind) => {
+                vec![load_payload(TRANSPORT_HEADER, 0, 1), cmp_expr(&[*kind], must_match)]
             }
             Self::State(states) => match_ct_bits(0, *states),
             Self::Status(status) => match_ct_bits(2, *status),
