@@ -1,9 +1,14 @@
 //! Seeded small internets. WireGuard with a hub and a fitting MTU joins every site whose UDP reaches
-//! the server, so heddle must too.
+//! the server, so heddle must too. Whatever other programs do to a host, no cleartext may reach the
+//! internet.
 
 use tests::prelude::*;
 
+use super::interference::{Daemon, Interference};
 use super::internet::{Internet, Line, Nat, SERVER};
+
+/// Interference doubles the time of a layout.
+const LAYOUTS_WITH_INTERFERENCE: u64 = 4;
 
 #[test]
 fn routed_sites_reach_each_other_through_faults() {
@@ -31,6 +36,9 @@ fn run_layouts(is_routed: bool) {
         let office = 1 + random.below(lines.len() - 1);
         apply_fault(&mut internet, office, random);
         check_all_pairs(&internet, filters_icmp);
+        if seed - first_seed < LAYOUTS_WITH_INTERFERENCE {
+            interfere(&mut internet, office, random);
+        }
         if is_routed {
             check_foreign_source(&internet, office);
         }
@@ -92,6 +100,23 @@ fn apply_fault(internet: &mut Internet, office: usize, random: &mut Random) {
         "address" | "server" => internet.start(SERVER, &internet.star_config(SERVER)),
         "office" => internet.start(office, &internet.star_config(office)),
         _ => [SERVER, office].into_iter().for_each(|site| internet.upgrade(site)),
+    }
+}
+
+/// Each kind of interference meets the office or the server once, in a random order.
+fn interfere(internet: &mut Internet, office: usize, random: &mut Random) {
+    let mut kinds = Interference::ALL.to_vec();
+    kinds.retain(|kind| internet.is_routed || kind.concerns_bridged_sites());
+    while !kinds.is_empty() {
+        let kind = kinds.swap_remove(random.below(kinds.len()));
+        let is_for_office = kind == Interference::DefaultRouteIntoLink;
+        let site = if is_for_office { office } else { random.choose(&[office, office, SERVER]) };
+        let last = if kind.needs_link() { Daemon::Killed } else { Daemon::AfterBoot };
+        let states = [Daemon::Running, Daemon::Running, Daemon::Stopped, Daemon::Killed, last];
+        let daemon = random.choose(&states);
+        // The offices take seconds to notice that the server has restarted.
+        let daemon = if site == SERVER { short_or_full(Daemon::Running, daemon) } else { daemon };
+        internet.interfere(site, daemon, kind);
     }
 }
 

@@ -7,7 +7,7 @@ pub(super) const SERVER: usize = 0;
 /// The server's first, floating and IPv6 addresses.
 pub(super) const SERVER_ADDRESSES: [&str; 3] = ["10.1.0.2", "203.0.113.9", "2001:db8:1::2"];
 const PORT: u16 = 80;
-const ECHO_PORT: u16 = 7;
+pub(super) const ECHO_PORT: u16 = 7;
 const FORWARDING: &str = "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv6.conf.default.accept_dad=0";
 /// Counts what is neither ESP, a key exchange nor the underlay's own ICMP.
 const CLEARTEXT_RULES: &str = "table inet watch { counter clear {
@@ -47,6 +47,11 @@ pub(super) struct Site {
     pub(super) host: Container,
     pub(super) machine: Container,
     pub(super) line: Line,
+    /// The IPv4 and the IPv6 address of the host's router.
+    pub(super) gateways: [IpAddr; 2],
+    /// The commands that add the host's own routes again.
+    pub(super) restore_routes: String,
+    pub(super) directory: PathBuf,
     host_keys: String,
     fingerprint: String,
 }
@@ -58,7 +63,7 @@ pub(super) struct Internet {
     testbed: Testbed<()>,
 }
 
-fn cable(first: &Container, device: &str, second: &Container, peer: &str) {
+pub(super) fn cable(first: &Container, device: &str, second: &Container, peer: &str) {
     first.netlink(|netlink| netlink.add_veth(device, peer, 1, Some(second.netns()))).unwrap();
     first.change_link(device, Netlink::set_up);
     second.change_link(peer, Netlink::set_up);
@@ -77,6 +82,10 @@ impl Internet {
         internet.sites[SERVER].router.sh("ip route add 203.0.113.9 via 10.1.0.2");
         internet.sites[SERVER].host.sh("ip address add 203.0.113.9/32 dev eth0");
         internet
+    }
+
+    pub(super) fn add_namespace(&self, name: &str) -> Container {
+        self.testbed.add_namespace(name)
     }
 
     fn add_site(&mut self, line: Line) {
@@ -136,9 +145,31 @@ impl Internet {
             host,
             machine,
             line,
+            gateways: [ip(&format!("10.{r}.0.1")), ip(&format!("2001:db8:{r}::1"))],
+            restore_routes: self.route_commands(n, r),
+            directory,
             host_keys,
             fingerprint,
         });
+    }
+
+    /// The routes of site `n`'s host, which is behind the router of site `r`.
+    fn route_commands(&self, n: usize, r: usize) -> String {
+        let mut routes = vec![
+            format!("10.{r}.0.0/24 dev eth0"),
+            format!("2001:db8:{r}::/64 dev eth0 metric 256"),
+            "fe80::/64 dev eth0 metric 256".to_owned(),
+        ];
+        if self.is_routed {
+            routes.push(format!("192.168.{n}.0/24 dev eth0"));
+            routes.push(format!("fd00:{n}::/64 dev eth0 metric 256"));
+        }
+        routes.extend([format!("default via 10.{r}.0.1"), format!("default via 2001:db8:{r}::1")]);
+        routes
+            .iter()
+            .map(|route| format!("ip route replace {route}"))
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     fn connect_router(&self, router: &Container, n: usize, Line { nat, mtu, .. }: Line) {

@@ -3,7 +3,9 @@
 
 mod generated;
 mod hub;
+mod interference;
 mod internet;
+mod leaks;
 mod routed;
 
 use std::net::SocketAddrV4;
