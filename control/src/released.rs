@@ -526,7 +526,7 @@ pub mod upgrade {
 }
 
 pub mod ways {
-    pub use switch::adjacency::{InitialIvs as Vectors, Rerouted};
+    pub use switch::adjacency::Rerouted;
     pub use switch::sa::end::{SaEnd as End, Secret};
 
     #[deprecated]

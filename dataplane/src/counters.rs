@@ -18,6 +18,7 @@ impl Counter {
     }
 
     /// Sets the value. The caller must be the only writer.
+    #[inline(always)]
     pub fn set(&self, number: u64) {
         self.0.store(number, Ordering::Relaxed);
     }

@@ -21,6 +21,7 @@
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
 //! | `aead/gcm` | AES-GCM with AES-NI or VAES instructions | a key exists only if the processor has them |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |
+//! | `entropy.rs` | the processor's random numbers, and getrandom(2) | the instruction is detected first; the buffer outlives the call |
 //! | `socket_activation.rs` | takes the descriptors that systemd passes | each is taken once, and only if the process inherited it |
 //! | `sigsys.rs` | the SIGSYS handler | it is async-signal-safe |
 //! | `alloc.rs` | counts allocations | it delegates every call to the system allocator |
@@ -37,6 +38,7 @@ pub mod counters;
 pub mod cpu;
 pub mod drops;
 pub mod engine;
+pub mod entropy;
 pub mod flows;
 #[cfg(not(loom))]
 pub mod forwarder;

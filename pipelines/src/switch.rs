@@ -332,6 +332,7 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
+        self.state.iv_prefix.set(None);
         let epoch = Epoch {
             tick: self.state.tick,
             tables: self.tables.generation(),

@@ -16,6 +16,7 @@ pub mod hash;
 pub mod host_listeners;
 pub mod memory_limits;
 pub mod privileges;
+pub mod random;
 pub mod secret_string;
 pub mod service_thread;
 pub mod systemd;

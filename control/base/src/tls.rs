@@ -10,13 +10,18 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientConfig, ResolvesClientCert, Resumption};
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, GetRandomFailed, SecureRandom, WebPkiSupportedAlgorithms,
+    verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConfig};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme};
+
+use crate::random::fill_fresh;
 
 /// The policy that decides which peer certificates to trust.
 pub trait Trust: Debug + Send + Sync + 'static {
@@ -36,12 +41,27 @@ pub struct TlsEndpoint {
 #[derive(Debug)]
 struct CertResolver(RwLock<Arc<CertifiedKey>>);
 
+/// The source of a hello's random value, on which all keys of the connection depend. AWS-LC's
+/// generator alone can repeat its output after the restore of a memory snapshot.
+#[derive(Debug)]
+struct FreshRandom;
+
+impl SecureRandom for FreshRandom {
+    fn fill(&self, bytes: &mut [u8]) -> Result<(), GetRandomFailed> {
+        fill_fresh(bytes).map_err(|_| GetRandomFailed)
+    }
+}
+
 impl TlsEndpoint {
     /// Creates a TLS configuration that presents the certificate `certified` and negotiates
     /// `alpn_protocol` by ALPN.
     pub fn new(certified: CertifiedKey, alpn_protocol: &'static [u8]) -> Self {
         let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
-        let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
+        let provider = Arc::new(CryptoProvider {
+            kx_groups,
+            secure_random: &FreshRandom,
+            ..default_provider()
+        });
         let resolver = Arc::new(CertResolver(RwLock::new(Arc::new(certified))));
         Self { provider, resolver, alpn_protocol }
     }

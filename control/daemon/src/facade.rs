@@ -115,9 +115,10 @@ impl Daemon {
         self.switch_mut().install_negotiated_sas(batches)
     }
 
-    /// Stores the inbound SAs for the next process. Call it before the process ends, when the
-    /// workers are paused.
-    pub fn store_inbound_sas(&self) {
+    /// Stores the inbound SAs and the static SAs' sequence numbers for the next process. Call it
+    /// before the process ends, when the workers are paused.
+    pub fn store_sas(&mut self) {
+        self.switch_mut().store_static_sas();
         self.local.keys.store_inbound_sas(self.switch());
     }
 

@@ -15,7 +15,6 @@ use model::store::Store;
 use switch::Switch;
 use switch::plane::remove_strays;
 use switch::sa::end::SaEnd;
-use switch::sa::handoff::HandoffSa;
 use switch::sa::static_keys::StaticSa;
 
 use crate::cluster::ClusterSync;
@@ -29,8 +28,7 @@ impl Daemon {
     /// It fails if the file is invalid, its objects cannot be allocated, the state cannot be read,
     /// or the data plane cannot start.
     pub fn start(path: &Path) -> Result<Self, Error> {
-        let mut daemon =
-            Self::start_from(path, HandoffState::default(), &[], &mut FdList::default())?;
+        let mut daemon = Self::start_from(path, HandoffState::default(), &mut FdList::default())?;
         daemon.cluster.resync(&mut daemon.local);
         daemon.maintain_lans().map_err(Error::Switch)?;
         daemon.open_gate()?;
@@ -50,7 +48,7 @@ impl Daemon {
         files: &mut FdList,
     ) -> Result<(Self, Vec<Option<SaEnd>>), Error> {
         let sas = std::mem::take(&mut state.associations);
-        let mut daemon = Self::start_from(path, state, &sas, files)?;
+        let mut daemon = Self::start_from(path, state, files)?;
         let sa_ends = daemon.state_transfer().import_sas(&sas)?;
         daemon.open_gate()?;
         Ok((daemon, sa_ends))
@@ -70,7 +68,6 @@ impl Daemon {
     pub(crate) fn start_from(
         path: &Path,
         inherited: HandoffState,
-        sas: &[HandoffSa],
         files: &mut FdList,
     ) -> Result<Self, Error> {
         let mut config = load_config(path)?;
@@ -106,7 +103,7 @@ impl Daemon {
                 switch.instance(),
             );
         }
-        switch.restore_peer_state(sas, &inherited.mtus);
+        switch.restore_path_mtus(&inherited.mtus);
         switch.restore_paths(inherited.paths);
         switch.inherit_health(&config.host.state, &inherited.failing);
         let identity = Identity::open(&config.host.state)?;
@@ -137,7 +134,6 @@ impl Daemon {
         cluster.mark_member_peers(&mut local);
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
-        local.switch.discard_inherited_ivs();
         local.switch.restore_failing_backends(&inherited.failing).map_err(Error::Switch)?;
         let config_path = path.to_owned();
         let path_probes = Default::default();

@@ -45,7 +45,7 @@ impl TestDaemon {
         let (remote_records, services) = self.daemon.cluster.export_records(&self.daemon.local);
         let state = HandoffState { remote_records, services, ..HandoffState::default() };
         let path = directory.path().join("heddle.toml");
-        let mut daemon = Daemon::start_from(&path, state, &[], &mut FdList::default()).unwrap();
+        let mut daemon = Daemon::start_from(&path, state, &mut FdList::default()).unwrap();
         // The state directory has no node credentials, so the daemon would ignore an inherited
         // view.
         daemon.cluster.set_view_for_test(self.daemon.cluster_view().clone());

@@ -250,6 +250,15 @@ impl Keyring {
         }
     }
 
+    /// Removes all SAs and negotiates new ones, because their sequence numbers and anti-replay
+    /// windows have been set back.
+    pub(crate) fn replace_all_keys(&mut self, now: Duration) {
+        for id in self.matching_peers(|_| true) {
+            self.update_peer(id, now, PeerState::remove_all_sas);
+            self.reschedule(id, true, now);
+        }
+    }
+
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         // Each peer's timer fires at most once per call. A timer that is rearmed for `now` fires in
         // the next call.

@@ -44,6 +44,7 @@
 //! | `secret` | HKDF over the TLS exporter |
 //! | `keyring` | the state machine; a property test runs two over a lossy network, with restarts |
 //! | `thread` | sockets and timers |
+//! | `vm_generation` | the kernel's notice that a memory snapshot was restored |
 //!
 //! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
 //! new programs. Later items are not offered, and can change in any version.
@@ -61,6 +62,7 @@ mod secret;
 mod testing;
 mod thread;
 mod tls;
+mod vm_generation;
 
 use std::net::IpAddr;
 use std::time::Duration;

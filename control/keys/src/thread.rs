@@ -34,6 +34,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::keyring::{Action, ConnectionId, Event, Host, Keyring, Saved};
 use super::message::{MAX_BYTES_PER_CONNECTION, Message};
 use super::tls::{self, Tls};
+use super::vm_generation::KernelLog;
 use super::{
     Command, Identity, KeyExchangeError, KeyingConfig, KeyingSpec, PathEvent, Peer, PeerId,
     Reachability, Status, Usage,
@@ -126,9 +127,13 @@ impl Thread {
             skips_confirmations: false,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let kernel_log = {
+            let _context = runtime.enter();
+            KernelLog::open()
+        };
         let thread_main = move |requests| {
             confine(SandboxProfile::Serve);
-            runtime.block_on(exchange_io.run(requests));
+            runtime.block_on(exchange_io.run(requests, kernel_log));
         };
         Ok((Self(ServiceThread::start("keys", thread_main)?), batches))
     }
@@ -236,7 +241,7 @@ struct KeyExchangeIo {
 }
 
 impl KeyExchangeIo {
-    async fn run(mut self, mut requests: UnboundedReceiver<Request>) {
+    async fn run(mut self, mut requests: UnboundedReceiver<Request>, mut kernel_log: KernelLog) {
         loop {
             self.keyring.handle_timeout(now());
             self.execute_actions();
@@ -252,6 +257,10 @@ impl KeyExchangeIo {
                 },
                 Some((conn, event)) = self.events.1.recv() => self.handle_event(conn, event),
                 (stream, from) = accept(self.listener.as_ref()) => self.accept_handshake(stream, from),
+                () = kernel_log.next_restore() => {
+                    tracing::info!("restored from a memory snapshot: replacing negotiated keys");
+                    self.keyring.replace_all_keys(now());
+                }
                 () = sleep(until_timeout.min(max_sleep)) => {}
             }
         }

@@ -10,7 +10,7 @@ use dataplane::aead::{Cipher, Key};
 use dataplane::ids::{MacAddr, PortId, Spi};
 use dataplane::wire::esp;
 use ipnet::IpNet;
-use keys::{Command, KeyMaterial, Path, PeerId, Sa, Usage};
+use keys::{Command, Path, PeerId, Sa, Usage};
 use model::objects::Model;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
@@ -55,9 +55,6 @@ pub struct PeerPaths {
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated_sas: BTreeMap<PortId, NegotiatedSas>,
     negotiated_paths: BTreeMap<PortId, NegotiatedPath>,
-    /// The initial IVs of static keys, inherited in a hot restart. They are kept until the SAs with
-    /// those keys are installed.
-    inherited_ivs: InitialIvs,
 }
 
 /// The addresses of the host's devices.
@@ -67,9 +64,6 @@ pub(crate) struct HostAddresses {
     /// The IPv6 prefixes of the LANs. Unlike their IPv4 subnets, these are usually public.
     pub(crate) on_link: Vec<IpNet>,
 }
-
-/// The initial ESP IV of each static key, with the key, by peer and SPI.
-pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
 
 /// The endpoints whose link state is not the default, by name.
 pub(crate) type LinkStates = std::collections::BTreeMap<String, LinkState>;
@@ -218,30 +212,17 @@ impl PeerPaths {
             !self.static_sas.get(peer).is_some_and(|installed| installed.match_config(sas))
         });
         for (&peer, sas) in &by_peer {
-            let inherited_ivs = &self.inherited_ivs;
-            let first_iv = |sa: &StaticSa| {
-                let inherited_iv = inherited_ivs.get(&(peer, sa.spec.spi));
-                let inherited_iv = inherited_iv.filter(|(key, _)| key.bytes() == sa.secret());
-                inherited_iv.map_or_else(|| vector_at(now), |(_, iv)| *iv)
-            };
             let installed_sas = self.static_sas.remove(&peer).unwrap_or_default();
             if !sas.is_empty() {
-                self.static_sas.insert(peer, installed_sas.reconfigured(sas, peer, first_iv));
+                self.static_sas.insert(peer, installed_sas.reconfigured(sas, peer, vector_at(now)));
             }
         }
         Rerouted::Peers(by_peer.into_keys().collect())
     }
 
-    /// Makes static keys reuse the initial IVs of the old process in a hot restart. Pass only the
-    /// IVs of SAs whose sequence numbers are [taken over](SaEnd::take_over): any other SA would
-    /// repeat an IV. Call [`discard_inherited_ivs`](Self::discard_inherited_ivs) afterwards.
-    pub fn inherit_ivs(&mut self, inherited_ivs: InitialIvs) {
-        self.inherited_ivs = inherited_ivs;
-    }
-
-    /// Discards the inherited IVs, so that static keys installed later start with a fresh IV.
-    pub fn discard_inherited_ivs(&mut self) {
-        self.inherited_ivs.clear();
+    /// The static SAs of all peers, each with its configuration.
+    pub(crate) fn static_sas(&self) -> impl Iterator<Item = (&StaticSa, SaEnd)> {
+        self.static_sas.values().flat_map(StaticSas::ends)
     }
 
     /// All SAs, each with its peer's port and whether its key is static.
@@ -307,6 +288,10 @@ impl PeerPaths {
 
     pub(crate) fn negotiated_sas(&self, peer: PortId) -> Option<&NegotiatedSas> {
         self.negotiated_sas.get(&peer)
+    }
+
+    pub(crate) fn all_negotiated_sas(&self) -> impl Iterator<Item = &NegotiatedSas> {
+        self.negotiated_sas.values()
     }
 
     pub(crate) fn set_path(&mut self, peer: PortId, path: Option<Path>) {

@@ -7,13 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use config::{Configuration, OUTSIDE};
 use dataplane::ids::PortId;
-use keys::{Direction, Sa};
 use model::device_location::DeviceLocation;
 use netdev::netlink::Netlink;
 
 use crate::nat_traversal::NegotiatedPath;
 use crate::plane::{HOST_NETNS, SavedCounters, remove_forgotten, saved_counters};
-use crate::sa::handoff::HandoffSa;
 use crate::{Switch, SwitchError, compile};
 
 impl Switch {
@@ -70,18 +68,11 @@ impl Switch {
         }
     }
 
-    /// Restores the path MTUs and the IVs of static keys from the old process.
-    pub fn restore_peer_state(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
+    /// Restores the path MTUs from the old process.
+    pub fn restore_path_mtus(&mut self, mtus: &BTreeMap<u16, u16>) {
         for (peer, mtu) in mtus.iter() {
             self.paths.set_mtu(PortId(*peer), *mtu);
         }
-        let is_outbound = |sa: &&HandoffSa| sa.direction() == Direction::Outbound;
-        let static_sas = associations.iter().filter(|sa| sa.is_given).filter(is_outbound);
-        let ivs = static_sas.filter_map(|sa| {
-            let Sa { spi, material, .. } = sa.sa()?;
-            Some(((PortId(sa.peer), spi), (material, sa.first_iv)))
-        });
-        self.paths.inherit_ivs(ivs.collect());
     }
 
     /// Restores the negotiated paths from the old process, before the first plan.
@@ -102,10 +93,9 @@ impl Switch {
         }
     }
 
-    /// Discards the IVs inherited from the old process, so that static keys installed later start
-    /// with a fresh IV.
-    pub fn discard_inherited_ivs(&mut self) {
-        self.paths.discard_inherited_ivs();
+    /// Stores the static SAs' sequence numbers for the next boot. The workers must stay paused.
+    pub fn store_static_sas(&mut self) {
+        self.tunnels.static_sas.close();
     }
 
     /// The counters of all ports.
@@ -142,6 +132,7 @@ impl Switch {
         let (parts, mut context) = self.split();
         parts.devices.remove_all(&mut context)?;
         parts.tunnels.close(&context);
+        self.tunnels.static_sas.flush();
         self.plane.conntrack.tables.discard();
         if let Err(error) = self.plane.port_resources_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");

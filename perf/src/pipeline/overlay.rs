@@ -9,7 +9,7 @@ use dataplane::ids::{MacAddr, PortId, Spi, Vni};
 use dataplane::memory::Packet;
 use pipelines::packet::outer::{Ends, PerPacket, Template};
 use pipelines::tables::maps::Neighbor;
-use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
+use pipelines::tables::sa::{Inbound, IvPrefix, Outbound, OutboundSet};
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{Role, Tables, Unknown};
 
@@ -98,7 +98,7 @@ pub const WORKERS: u8 = 2;
 /// A worker's SA for the peer at a port. The same key serves both directions.
 fn outbound_sa(port: PortId, worker: u8) -> Option<Outbound> {
     let (spi, key) = spi_and_key(port, worker)?;
-    Some(Outbound::new(spi, key, 1))
+    Some(Outbound::negotiated(spi, key))
 }
 
 fn spi_and_key(port: PortId, worker: u8) -> Option<(Spi, Key)> {
@@ -150,7 +150,7 @@ impl PeerEncapsulator {
         }
         let sa = self.sas.get(usize::try_from(endpoint).ok()?.checked_sub(1)?)?;
         self.headers.write(packet, outer_fields, sa.gap(&LOCAL_UNDERLAY))?;
-        pipelines::ipsec::wrap(sa, &LOCAL_UNDERLAY, packet).ok()?;
+        pipelines::ipsec::wrap(sa, IvPrefix::new(0), &LOCAL_UNDERLAY, packet).ok()?;
         pipelines::ipsec::encrypt(sa, &LOCAL_UNDERLAY, packet);
         Some(())
     }

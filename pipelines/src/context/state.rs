@@ -19,6 +19,7 @@ use crate::tables::conntrack::{self, Found, Hint, Inserted, Lookup, Reads};
 use crate::tables::duplicates::{DuplicateEvent, DuplicateLog};
 use crate::tables::fdb;
 use crate::tables::fragments::Fragments;
+use crate::tables::sa::IvPrefix;
 use crate::tables::services::Services;
 
 /// The state of one worker. Only that worker writes it, except for the shared tables.
@@ -41,6 +42,8 @@ pub struct WorkerState {
     pub now: Nanos,
     /// The time of the batch in seconds, for ageing.
     pub tick: Tick,
+    /// The random part of the batch's ESP IVs, once a packet has needed it.
+    pub iv_prefix: Cell<Option<IvPrefix>>,
     /// The MAC learning counters.
     pub learning: Arc<Learning>,
     /// The log of duplicate MAC addresses.
@@ -125,6 +128,7 @@ impl WorkerState {
             translated: None,
             now: Nanos(0),
             tick: Tick(0),
+            iv_prefix: Cell::new(None),
             learning,
             duplicates,
             addresses: Vec::with_capacity(BATCH),
@@ -138,6 +142,19 @@ impl WorkerState {
             flow_reads: Cell::default(),
             watch: None,
         }
+    }
+
+    /// The random part of the batch's ESP IVs. Only a batch that encrypts pays for it.
+    #[inline(always)]
+    pub(crate) fn iv_prefix(&self) -> IvPrefix {
+        self.iv_prefix.get().unwrap_or_else(|| self.draw_iv_prefix())
+    }
+
+    #[cold]
+    fn draw_iv_prefix(&self) -> IvPrefix {
+        let prefix = IvPrefix::fresh();
+        self.iv_prefix.set(Some(prefix));
+        prefix
     }
 
     /// Looks up the current packet's connection, and records the read for the flow cache.

@@ -147,7 +147,7 @@ pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t In
 /// released, so that a forged packet cannot pin the SA to a worker.
 #[inline(always)]
 pub(super) fn decrypt_as_owner(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
-    decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())
+    decrypt(sa, esp_bytes).inspect_err(|reason| sa.reject(*reason))
 }
 
 /// Records where a packet that was just decrypted came from. `headers` precede its ESP header.

@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::carrier::{self, OuterHeaders};
 use crate::drops;
-use crate::tables::sa::{Outbound, UdpEncap};
+use crate::tables::sa::{IvPrefix, Outbound, UdpEncap};
 use crate::tables::tunnels::Underlay;
 
 /// Adds the ESP header and trailer to an outer packet, without encrypting it. The packet needs a
@@ -20,10 +20,15 @@ use crate::tables::tunnels::Underlay;
 ///
 /// The drop reason. The packet may then be partly rewritten.
 #[inline(always)]
-pub fn wrap(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) -> Result<(), Reason> {
+pub fn wrap(
+    sa: &Outbound,
+    prefix: IvPrefix,
+    underlay: &Underlay,
+    packet: &mut Packet,
+) -> Result<(), Reason> {
     match underlay.address {
-        IpAddr::V4(_) => add_esp_framing::<carrier::V4>(sa, packet),
-        IpAddr::V6(_) => add_esp_framing::<carrier::V6>(sa, packet),
+        IpAddr::V4(_) => add_esp_framing::<carrier::V4>(sa, prefix, packet),
+        IpAddr::V6(_) => add_esp_framing::<carrier::V6>(sa, prefix, packet),
     }
 }
 
@@ -66,7 +71,11 @@ impl Outbound {
 }
 
 #[inline(always)]
-fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
+fn add_esp_framing<C: OuterHeaders>(
+    sa: &Outbound,
+    prefix: IvPrefix,
+    packet: &mut Packet,
+) -> Result<(), Reason> {
     let payload_at = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(payload_at).ok_or(BAD_OFFLOAD)?;
     // There is always tailroom, so only an invalid length can make this fail.
@@ -76,7 +85,7 @@ fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Resul
         copy_ip_header::<C>(frame, payload_at).ok_or(BAD_OFFLOAD)?;
     }
     let next_header = if sa.tunnel { C::TUNNEL_PROTOCOL } else { protocol::UDP };
-    wrap_payload(sa, frame, payload_at, payload_len, next_header)?;
+    wrap_payload(sa, prefix, frame, payload_at, payload_len, next_header)?;
     set_outer_headers::<C>(sa.udp_ports(), frame).ok_or(BAD_OFFLOAD)
 }
 
@@ -91,13 +100,14 @@ pub(super) fn encrypted_len(payload_len: usize) -> usize {
 #[inline(always)]
 pub(super) fn wrap_payload(
     sa: &Outbound,
+    prefix: IvPrefix,
     frame: &mut [u8],
     start: usize,
     payload_len: usize,
     next_header: u8,
 ) -> Result<(), Reason> {
     let plaintext_len = encrypted_len(payload_len) - esp::ICV_LEN;
-    let (number, iv) = sa.next_sequence(plaintext_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
+    let (number, iv) = sa.next_sequence(prefix, plaintext_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
     let header = esp::Header {
         spi: sa.spi.to_u32().into(),
         #[expect(
@@ -184,7 +194,7 @@ pub(super) fn encrypt_payload(sa: &Outbound, esp_bytes: &mut [u8]) -> Option<()>
         return None;
     }
     let iv = header.initialization_vector;
-    let aad = sa.aad(iv.get());
+    let aad = sa.aad(header.sequence_number.get());
     *icv = sa.key().seal(iv.to_bytes(), aad.bytes(), text);
     Some(())
 }

@@ -14,7 +14,7 @@ use zerocopy::FromBytes;
 
 use super::carrier::{self, V4, V6};
 use super::seal::{encrypt_payload, encrypted_len, set_outer_headers, wrap_payload};
-use crate::tables::sa::Outbound;
+use crate::tables::sa::{IvPrefix, Outbound};
 use crate::tables::tunnels::Underlay;
 
 /// How many segments are written before they are encrypted together. The delay avoids
@@ -38,6 +38,7 @@ pub(crate) struct Segments<'p> {
 /// not be sent then.
 pub(crate) fn seal_batch(
     sa: &Outbound,
+    prefix: IvPrefix,
     underlay: &Underlay,
     segments: Segments<'_>,
     batch: &mut Packet,
@@ -61,7 +62,7 @@ pub(crate) fn seal_batch(
         let group_start = len;
         for _ in 0..CRYPTO_GROUP_LEN {
             let Some(esp_len) =
-                wrap_segment(sa, &tunnel_headers, segments, count, &mut room[len..])
+                wrap_segment(sa, prefix, &tunnel_headers, segments, count, &mut room[len..])
             else {
                 break;
             };
@@ -82,6 +83,7 @@ pub(crate) fn seal_batch(
 #[inline(always)]
 fn wrap_segment(
     sa: &Outbound,
+    prefix: IvPrefix,
     tunnel_headers: &[u8; VXLAN_HEADERS_LEN],
     Segments { frame, gso_plan, first_index }: Segments<'_>,
     index: usize,
@@ -94,6 +96,6 @@ fn wrap_segment(
     *headers = *tunnel_headers;
     udp::Header::mut_from_prefix(headers).ok()?.0.length = u16::try_from(payload_len).ok()?.into();
     let esp_bytes = room.get_mut(..esp::HEADER_LEN + encrypted_len(payload_len))?;
-    wrap_payload(sa, esp_bytes, esp::HEADER_LEN, payload_len, protocol::UDP).ok()?;
+    wrap_payload(sa, prefix, esp_bytes, esp::HEADER_LEN, payload_len, protocol::UDP).ok()?;
     Some(esp_bytes.len())
 }

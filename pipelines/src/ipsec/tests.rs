@@ -20,7 +20,7 @@ use super::{encrypt, open, wrap};
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::outer::{Ends, PerPacket, Template};
-use crate::tables::sa::{Inbound, Outbound, UdpEncap};
+use crate::tables::sa::{Inbound, IvPrefix, Outbound, UdpEncap};
 use crate::tables::tunnels::{Tunnel, Underlay};
 use crate::tables::{Role, Tables, fdb};
 
@@ -122,7 +122,7 @@ impl SaPair {
 
     fn encrypt_frame(&mut self, inner: &[u8]) -> Result<Vec<u8>, Reason> {
         let mut packet = self.vxlan_packet(inner, self.outbound.gap(&self.underlay));
-        let result = wrap(&self.outbound, &self.underlay, &mut packet)
+        let result = wrap(&self.outbound, IvPrefix::fresh(), &self.underlay, &mut packet)
             .map(|()| encrypt(&self.outbound, &self.underlay, &mut packet));
         result.and(Ok(self.take_bytes(packet)))
     }
@@ -384,7 +384,10 @@ fn missing_tailroom_fails_without_using_a_sequence_number() {
     let mut pair = SaPair::new(DEFAULT);
     let mut packet = pair.vxlan_packet(&[], pair.outbound.gap(&pair.underlay));
     assert!(packet.set_len(packet.capacity() - 15));
-    assert_eq!(wrap(&pair.outbound, &pair.underlay, &mut packet), Err(BAD_OFFLOAD));
+    assert_eq!(
+        wrap(&pair.outbound, IvPrefix::fresh(), &pair.underlay, &mut packet),
+        Err(BAD_OFFLOAD)
+    );
     assert_eq!(pair.outbound.packets(), 0, "no number is lost");
     pair.take_bytes(packet);
 }

@@ -127,7 +127,7 @@ pub(crate) fn encrypt_gso(
     egress::fit_or_fragment(tables, port, egress, packet).continue_value()?;
     let (hop, fields) = select_headers(tunnel, network, packet).continue_value()?;
     hop.write(batch, fields, sa.gap(underlay))?;
-    ipsec::seal_batch(sa, underlay, segments, batch)
+    ipsec::seal_batch(sa, state.iv_prefix(), underlay, segments, batch)
 }
 
 /// Encapsulates and encrypts packets in groups, so that one group's cache misses overlap with the
@@ -233,7 +233,7 @@ fn write_vxlan_esp<T: Trace>(
 ) -> Step {
     let Some(sa) = sa else { return drop(drops::NO_SA) };
     write_outer::<T>(state, hop, fields, sa.gap(underlay), packet)?;
-    if let Err(reason) = ipsec::wrap(sa, underlay, packet) {
+    if let Err(reason) = ipsec::wrap(sa, state.iv_prefix(), underlay, packet) {
         return drop(reason);
     }
     state.trace::<T>(|| TraceEvent::Sealed { spi: sa.spi, number: sa.packets() });

@@ -12,6 +12,8 @@ use crate::prelude::*;
 /// The VNI of the learning network, when it is a cleartext overlay.
 const CLEAR_VNI: u32 = 257;
 
+const UDP_PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 4500 };
+
 /// The direction of an SA between this host and one of its two peers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SaDirection {
@@ -33,13 +35,18 @@ impl SaDirection {
     /// An outbound SA set that has this SA for the test's only worker.
     fn outbound_sas(self, in_udp: bool) -> Option<Arc<OutboundSet>> {
         let sa = Outbound::new(self.spi(), self.key(), 67);
-        let encapsulation = UdpEncap { source_port: 50_001, destination_port: 4500 };
-        Some(Arc::new(OutboundSet::new([if in_udp { sa.in_udp(encapsulation) } else { sa }])))
+        Some(Arc::new(OutboundSet::new([if in_udp { sa.in_udp(UDP_PORTS) } else { sa }])))
     }
 
     fn inbound_sa(self, peer: PortId) -> Arc<Inbound> {
         Arc::new(Inbound::new(self.spi(), self.key(), peer))
     }
+}
+
+/// The first peer's outbound SAs in UDP, with random IVs.
+pub(crate) fn negotiated_peer_sas() -> Arc<OutboundSet> {
+    let sa = Outbound::negotiated(SaDirection::In(0).spi(), SaDirection::In(0).key());
+    Arc::new(OutboundSet::new([sa.in_udp(UDP_PORTS)]))
 }
 
 fn set_encrypted(tables: &mut Tables, is_encrypted: bool) {

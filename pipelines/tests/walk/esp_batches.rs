@@ -4,7 +4,7 @@ use dataplane::ids::WorkerId;
 use dataplane::port::udp::Batch;
 use dataplane::wire::gso::{Finish, Segmentation};
 
-use crate::esp::{encrypted_bench, peer_bench};
+use crate::esp::{encrypted_bench, negotiated_peer_sas, peer_bench};
 use crate::prelude::*;
 
 const MSS: u16 = 1_300;
@@ -101,6 +101,29 @@ fn batched_esp_transmit_gives_the_same_bytes_and_counters_as_unbatched() {
             assert_eq!(batched.peer.counters(), unbatched.peer.counters(), "{len} bytes");
         }
     }
+}
+
+/// Two hosts with the same state stand for two restores of one memory snapshot.
+#[test]
+fn restored_copies_of_a_negotiated_sa_use_different_ivs() {
+    let mut ivs = std::collections::BTreeSet::new();
+    for sends_batches in [false, false, true, true] {
+        let mut link = Link::new(false);
+        link.peer.change_first_tunnel(|tunnel| tunnel.sealing = Some(negotiated_peer_sas()));
+        if sends_batches {
+            link.peer.send_batches_on(UNDERLAY);
+        }
+        for _ in 0..2 {
+            let (frame, offload) = gso_packet(0, 3 * usize::from(MSS));
+            let outcome = link.peer.send_with(0, &frame, offload);
+            let packets = datagrams(&outcome, link.headers_len);
+            // The addresses and ports take 12 bytes, and the SPI and the sequence number 8.
+            let new_ivs = Vec::from_iter(packets.iter().map(|packet| packet[20..28].to_vec()));
+            assert!(ivs.iter().all(|iv: &Vec<u8>| iv[..4] != new_ivs[0][..4]), "an old prefix");
+            ivs.extend(new_ivs);
+        }
+    }
+    assert_eq!(ivs.len(), 4 * 2 * 3);
 }
 
 #[test]

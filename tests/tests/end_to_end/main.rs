@@ -77,6 +77,7 @@ mod many;
 mod metrics;
 mod multicast;
 mod names;
+mod nonces;
 mod overlay;
 mod overlay_changes;
 mod overlay_host;

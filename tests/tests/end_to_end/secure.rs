@@ -135,7 +135,7 @@ fn encrypted_traffic_resumes_with_new_keys_after_a_peer_restarts() {
     }
 }
 
-fn outbound_spis(testbed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
+pub(crate) fn outbound_spis(testbed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
     let outbound_sas =
         testbed.on(host).rows("sas").into_iter().filter(|sa| sa["direction"] == "out");
     outbound_sas.map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
@@ -152,7 +152,7 @@ fn sas_are_removed_with_the_peers_last_endpoint() {
 }
 
 /// Two hosts with an encrypted network and static keys.
-fn start(family: Family, io: &str) -> Testbed<Overlay> {
+pub(crate) fn start(family: Family, io: &str) -> Testbed<Overlay> {
     Testbed::start(Plan { encryption: Some(Encryption::Given), ..overlay_pair(family, io) })
 }
 

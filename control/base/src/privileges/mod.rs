@@ -47,7 +47,7 @@ pub enum SandboxProfile {
 }
 
 /// The control thread's capabilities: for devices, namespaces, all kinds of sockets, other users'
-/// files and processes, and dropping the capabilities of other threads.
+/// files and processes, opening the kernel's log, and dropping the capabilities of other threads.
 const CONTROL_THREAD_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::NET_BIND_SERVICE)
@@ -57,6 +57,7 @@ const CONTROL_THREAD_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::CHOWN)
     .union(CapabilitySet::IPC_LOCK)
     .union(CapabilitySet::SYS_NICE)
+    .union(CapabilitySet::SYSLOG)
     .union(CapabilitySet::SETPCAP);
 
 /// The warning to log if a hardening step fails, and the function that performs the step.

@@ -16,7 +16,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use base::random::fill_fresh;
 use base::secret_string::SecretString;
 use serde::{Deserialize, Serialize};
 use zerocopy::network_endian::U32;
@@ -120,14 +121,14 @@ const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 #[derive(Debug, Default)]
 pub(crate) struct GossipCipher {
     primary_id: u32,
-    keys: BTreeMap<u32, RandomizedNonceKey>,
+    keys: BTreeMap<u32, LessSafeKey>,
 }
 
 impl GossipCipher {
     pub(crate) fn new(keyring: &GossipKeyring) -> Self {
         let keys = keyring.keys.iter().filter_map(|key| {
             let secret = key.secret.octets::<32>()?;
-            Some((key.number, RandomizedNonceKey::new(&AES_256_GCM, &*secret).ok()?))
+            Some((key.number, LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*secret).ok()?)))
         });
         Self { primary_id: keyring.primary, keys: keys.collect() }
     }
@@ -143,14 +144,13 @@ impl GossipCipher {
             key_id: self.primary_id.into(),
             nonce: [0; NONCE_LEN],
         };
+        fill_fresh(&mut header.nonce).ok()?;
         let mut datagram = [header.as_bytes(), message].concat();
         let ciphertext = &mut datagram[size_of::<DatagramHeader>()..];
         let key = self.keys.get(&self.primary_id)?;
-        let result =
-            key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), ciphertext);
-        let (nonce, tag) = result.ok()?;
-        header.nonce = *nonce.as_ref();
-        datagram[..size_of::<DatagramHeader>()].copy_from_slice(header.as_bytes());
+        let nonce = Nonce::assume_unique_for_key(header.nonce);
+        let aad = Aad::from(&header.as_bytes()[..AAD_BYTES]);
+        let tag = key.seal_in_place_separate_tag(nonce, aad, ciphertext).ok()?;
         datagram.extend_from_slice(tag.as_ref());
         Some(datagram)
     }

@@ -44,7 +44,7 @@ impl StateTransfer<'_> {
         local.switch.host_network.flush_conntrack();
         let switch = &local.switch;
         let associations = switch.peer_paths().all_sas().map(|(peer, is_static, sa, end)| {
-            let first_iv = if let SaEnd::Outbound(end) = &end { end.first_iv() } else { 0 };
+            let first_iv = end.first_iv_for_downgrade();
             (HandoffSa::of(peer, is_static, first_iv, end.direction(), sa), end)
         });
         let (associations, sa_ends) = associations.unzip();

@@ -112,8 +112,8 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
     let mut paths = PeerPaths::default();
-    // Derive the ESP IVs from the clock, as the daemon does, so that replaying with a production
-    // key cannot reuse an IV.
+    // Derive the ESP IVs from the clock, so that replaying with a production key cannot reuse an
+    // IV. Those of the daemon are all higher.
     paths.install_static_sas(&model, &StaticSa::load_all(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in ports_with_captures(&model) {

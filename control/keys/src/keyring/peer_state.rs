@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use pipelines::tables::sa::MAX_RANDOM_IVS;
 use serde::{Deserialize, Serialize};
 
 use super::epochs::{OutboundEpoch, SaEpochs};
@@ -21,6 +22,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The minimum age at which a packet or byte limit triggers the rekeying of an SA, because only a
 /// few generations of old SAs can be kept.
 const MIN_REKEY_INTERVAL: Duration = Duration::from_secs(4);
+/// The highest packet limit. An SA that is not rekeyed ends at twice its limit.
+pub(super) const MAX_PACKETS: u64 = MAX_RANDOM_IVS / 2;
 /// If this many packets were sent and none received within [`UDP_FALLBACK_DELAY`], plain ESP is
 /// assumed to be blocked.
 const UDP_FALLBACK_PACKETS: u64 = 16;
@@ -192,8 +195,7 @@ impl PeerState {
         self.rekey_at = self.rekey_at.min(deadline);
     }
 
-    /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted
-    /// network.
+    /// Closes the exchange and removes all SAs.
     pub(super) fn remove_all_sas(&mut self, cx: &mut Context) {
         self.close_exchange(cx);
         let removals = self.epochs.expire(Duration::MAX, cx);
@@ -326,7 +328,8 @@ impl PeerState {
         }
         let has_used_limit_halves = |halves: u64| {
             let threshold = |limit: u64| limit.saturating_mul(halves) / 2;
-            usage.packets >= threshold(policy.packets) || usage.bytes >= threshold(policy.bytes)
+            usage.packets >= threshold(policy.packets.min(MAX_PACKETS))
+                || usage.bytes >= threshold(policy.bytes)
         };
         if self.failures.count == 0 {
             if has_used_limit_halves(2) && !self.has_asked_peer {

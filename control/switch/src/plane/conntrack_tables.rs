@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use base::hash::fnv1a;
 use dataplane::flows;
-use dataplane::shm::{SharedError, SharedLines};
+use dataplane::shm::{Layout, SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::objects::Change;
 use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
@@ -187,6 +187,27 @@ impl ConntrackTables {
         Ok(())
     }
 
+    /// Opens or creates another table in their directory. It lasts until a reboot or
+    /// [`discard`](Self::discard).
+    pub(crate) fn open_beside(
+        &mut self,
+        name: &str,
+        layout: Layout,
+        line_count: usize,
+    ) -> Result<SharedLines, Box<dyn Error>> {
+        let storage = Storage::persistent();
+        let path = self.directories.of(storage).open()?.join(name);
+        if let Ok(lines) = SharedLines::open_file(&path, layout) {
+            return Ok(lines);
+        }
+        // A crash may have left the file without its header.
+        let _ = fs::remove_file(&path);
+        Ok(match storage {
+            Storage::TmpfsFile => SharedLines::create_file(&path, layout, line_count)?,
+            Storage::BpfArray => SharedLines::create_array(Some(&path), layout, line_count)?,
+        })
+    }
+
     pub(super) const fn nat(&self) -> &Arc<conntrack::Table> {
         &self.tables[0].current
     }
@@ -276,12 +297,7 @@ impl ConntrackTables {
             let has_entries = table.current.tracking_generation() > 0;
             if table.stage == Stage::Unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
-                let storage = if Pins::tables_dir() == TABLES {
-                    Storage::TmpfsFile
-                } else {
-                    Storage::BpfArray
-                };
-                let directory = self.directories.of(storage);
+                let directory = self.directories.of(Storage::persistent());
                 table.stage = Stage::Final;
                 table.is_inherited = table.old_table.is_some();
                 if let Err(error) = table.move_to_file(directory, self.time_origin) {
@@ -359,6 +375,13 @@ impl Directories {
             Storage::TmpfsFile => &mut self.files,
             Storage::BpfArray => &mut self.arrays,
         }
+    }
+}
+
+impl Storage {
+    /// The kind that outlives the process in its mount namespace.
+    fn persistent() -> Self {
+        if Pins::tables_dir() == TABLES { Self::TmpfsFile } else { Self::BpfArray }
     }
 }
 

@@ -24,7 +24,7 @@ use protocols::pmtu::PathChange;
 use protocols::snooping::Outgoing;
 use tokio::sync::Notify;
 
-use crate::adjacency::{InitialIvs, PeerPaths, Rerouted};
+use crate::adjacency::{PeerPaths, Rerouted};
 use crate::duplicates::Duplicates;
 use crate::host_network::HostNetwork;
 use crate::plane::{
@@ -32,7 +32,6 @@ use crate::plane::{
     Ports, SavedCounters,
 };
 use crate::sa::end::SaEnd;
-use crate::sa::handoff::HandoffSa;
 use crate::sa::installed::StaticSas;
 use crate::sa::negotiated::NegotiatedSas;
 use crate::sa::static_keys::StaticSa;
@@ -73,16 +72,6 @@ impl PeerPaths {
     #[deprecated = "use `install_static_sas`"]
     pub fn secure(&mut self, model: &Model, static_sas: &[StaticSa], now: Duration) -> Rerouted {
         self.install_static_sas(model, static_sas, now)
-    }
-
-    #[deprecated = "use `inherit_ivs`"]
-    pub fn keep_vectors(&mut self, inherited_ivs: InitialIvs) {
-        self.inherit_ivs(inherited_ivs)
-    }
-
-    #[deprecated = "use `discard_inherited_ivs`"]
-    pub fn forget_vectors(&mut self) {
-        self.discard_inherited_ivs()
     }
 
     #[deprecated = "use `all_sas`"]
@@ -158,16 +147,6 @@ impl Switch {
         failing: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     ) -> Result<(), SwitchError> {
         self.set_remote_failures(failing)
-    }
-
-    #[deprecated = "use `restore_peer_state`"]
-    pub fn remember(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
-        self.restore_peer_state(associations, mtus)
-    }
-
-    #[deprecated = "use `discard_inherited_ivs`"]
-    pub fn forget_vectors(&mut self) {
-        self.discard_inherited_ivs()
     }
 
     #[deprecated = "use `export_counters`"]
@@ -483,16 +462,6 @@ impl SaEnd {
 
 #[doc(hidden)]
 impl StaticSas {
-    #[deprecated = "use `reconfigured`"]
-    pub fn follow(
-        &self,
-        configured: &[&StaticSa],
-        peer: PortId,
-        first_iv: impl Fn(&StaticSa) -> u64,
-    ) -> Self {
-        self.reconfigured(configured, peer, first_iv)
-    }
-
     #[deprecated = "use `match_config`"]
     pub fn are_of(&self, configured: &[&StaticSa]) -> bool {
         self.match_config(configured)

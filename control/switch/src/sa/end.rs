@@ -3,10 +3,13 @@
 
 use std::sync::Arc;
 
+use base::clock::since_epoch;
 use dataplane::aead::Cipher;
 use dataplane::ids::Spi;
 use keys::Direction;
-use pipelines::tables::sa::{Inbound, Outbound};
+use pipelines::tables::sa::{Inbound, Outbound, SequenceMirror};
+
+use crate::sa::installed::vector_at;
 
 /// One inbound or outbound security association, as installed in the data plane.
 #[derive(Debug, Clone)]
@@ -23,6 +26,32 @@ impl SaEnd {
         match self {
             Self::Inbound(_) => Direction::Inbound,
             Self::Outbound(_) => Direction::Outbound,
+        }
+    }
+
+    /// The IV of sequence number 1, if version 0.6.0 takes the SA over. That version then continues
+    /// a static SA at the clock's value, as after its own start.
+    pub fn first_iv_for_downgrade(&self) -> u64 {
+        match self {
+            Self::Outbound(end) if end.iv_counter().is_some() => {
+                vector_at(since_epoch()).wrapping_sub(end.packets())
+            }
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn has_mirror(&self) -> bool {
+        match self {
+            Self::Inbound(end) => end.mirror().is_some(),
+            Self::Outbound(end) => end.mirror().is_some(),
+        }
+    }
+
+    /// Continues from the sequence number in `mirror`. No worker may be using the SA.
+    pub(crate) fn continue_from(&self, mirror: SequenceMirror) {
+        match self {
+            Self::Inbound(end) => end.continue_from(mirror),
+            Self::Outbound(end) => end.continue_from(mirror),
         }
     }
 

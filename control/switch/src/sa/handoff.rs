@@ -12,7 +12,8 @@ pub struct HandoffSa {
     pub peer: u16,
     /// Whether the key is static.
     pub is_given: bool,
-    pub(crate) first_iv: u64,
+    /// Only versions up to 0.6.0 use it.
+    first_iv: u64,
     direction: Direction,
     worker: u8,
     spi: Spi,

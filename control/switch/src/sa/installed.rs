@@ -27,14 +27,9 @@ pub struct StaticSas {
 impl StaticSas {
     /// Builds the SAs for a peer's configuration, and reuses those of `self` that are unchanged.
     ///
-    /// New SAs start with the IV from `first_iv`: see [`vector_at`].
+    /// New SAs count their IVs from `first_iv`, unless the daemon then reserves others.
     #[must_use]
-    pub fn reconfigured(
-        &self,
-        configured: &[&StaticSa],
-        peer: PortId,
-        first_iv: impl Fn(&StaticSa) -> u64,
-    ) -> Self {
+    pub fn reconfigured(&self, configured: &[&StaticSa], peer: PortId, first_iv: u64) -> Self {
         let sas_of_direction =
             |direction| configured.iter().copied().filter(move |sa| sa.spec.direction == direction);
         let inbound = sas_of_direction(Direction::In);
@@ -53,7 +48,7 @@ impl StaticSas {
     fn build_outbound(
         &self,
         configured: &[&StaticSa],
-        first_iv: impl Fn(&StaticSa) -> u64,
+        first_iv: u64,
     ) -> Vec<(StaticSa, Arc<Outbound>)> {
         let kept_sa =
             |worker: usize| self.outbound.get(worker).filter(|(sa, _)| configured.contains(&sa));
@@ -62,7 +57,7 @@ impl StaticSas {
         let mut unassigned_sas = configured.iter().filter(|sa| !has_worker(sa));
         let mut assign_next = || {
             let sa = unassigned_sas.next()?;
-            reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv(sa)))
+            reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv))
         };
         kept_by_worker.iter().filter_map(|kept| kept.cloned().or_else(&mut assign_next)).collect()
     }
@@ -71,6 +66,12 @@ impl StaticSas {
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
         let inbound = self.inbound.iter().map(|(sa, end)| to_secret(sa, end.top()));
         inbound.chain(self.outbound.iter().map(|(sa, end)| to_secret(sa, end.packets())))
+    }
+
+    /// Each SA with its configuration.
+    pub(crate) fn ends(&self) -> impl Iterator<Item = (&StaticSa, SaEnd)> {
+        let inbound = self.inbound.iter().map(|(sa, end)| (sa, SaEnd::Inbound(end.clone())));
+        inbound.chain(self.outbound.iter().map(|(sa, end)| (sa, SaEnd::Outbound(end.clone()))))
     }
 
     /// Each SA with its parameters, for a hot restart.
@@ -83,9 +84,7 @@ impl StaticSas {
             let material = KeyMaterial::of(cipher, sa.secret())?;
             Some(Sa { worker, spi, cipher, material, in_udp })
         };
-        let inbound = self.inbound.iter().map(|(spec, end)| (spec, SaEnd::Inbound(end.clone())));
-        let outbound = self.outbound.iter().map(|(spec, end)| (spec, SaEnd::Outbound(end.clone())));
-        let indexed_sas = inbound.enumerate().chain(outbound.enumerate());
+        let indexed_sas = (0..self.inbound.len()).chain(0..).zip(self.ends());
         indexed_sas.filter_map(move |(worker, (spec, end))| Some((to_sa(worker, spec)?, end)))
     }
 
@@ -157,7 +156,7 @@ mod tests {
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));
         let reload = |previous: &StaticSas, configured: &[&StaticSa]| {
-            let new_sas = previous.reconfigured(configured, PortId(1), |_| 0);
+            let new_sas = previous.reconfigured(configured, PortId(1), 0);
             assert!(new_sas.match_config(configured) && new_sas.sealing.is_some());
             new_sas
         };

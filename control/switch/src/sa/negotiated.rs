@@ -47,9 +47,8 @@ impl NegotiatedSas {
                     self.inbound.extend(inbound.map(|end| (sa.clone(), Arc::new(end))));
                 }
                 Command::InstallOutbound(sa) => {
-                    // Each rekeying produces a fresh key, so the IV can start at zero.
                     let outbound_sa =
-                        aead_key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
+                        aead_key(sa).map(|key| wrap(Outbound::negotiated(sa.spi, key), sa.in_udp));
                     let entry = outbound_sa.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
                     self.outbound.extend(entry);
                 }
@@ -78,6 +77,14 @@ impl NegotiatedSas {
     pub(crate) fn packet_counts(&self) -> [u64; 2] {
         let sent = self.outbound.values().map(|(_, end)| end.packets());
         [sent.fold(0, u64::wrapping_add), self.inbound().map(|end| end.packets()).sum()]
+    }
+
+    /// Whether the newest SA from one of the peer's workers gets only old sequence numbers.
+    pub(crate) fn rejects_sequence_numbers(&self) -> bool {
+        self.inbound.iter().enumerate().any(|(index, (sa, end))| {
+            let mut newer_sas = self.inbound[index + 1..].iter();
+            end.rejects_sequence_numbers() && newer_sas.all(|(newer, _)| newer.worker != sa.worker)
+        })
     }
 
     /// The traffic counters of the outbound SAs.

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use base::hash::short_sha256;
 use config::{Configuration, Direction, Sa};
 use dataplane::aead::{Cipher, Key};
 use thiserror::Error;
@@ -82,6 +83,13 @@ impl StaticSa {
     /// The secret bytes: the AEAD key followed by the salt.
     pub fn secret(&self) -> &[u8] {
         &self.secret
+    }
+
+    /// The name of the SA's stored state. It covers all that authenticates a sequence number.
+    pub(crate) fn id(&self) -> String {
+        let Sa { direction, spi, esn, .. } = self.spec;
+        let flags = [direction == Direction::Out, esn].map(u8::from);
+        short_sha256(&[b"heddle static SA", &flags, &spi.to_u32().to_be_bytes(), &self.secret])
     }
 
     /// The expanded key. Never `None` after [`load`](Self::load).

@@ -101,7 +101,7 @@ impl Tunnels {
             let schedule = self.keepalives.entry(port).or_default();
             let old_fault = schedule.fault();
             let is_due = schedule.tick(sas.packet_counts(), has_nat, interval);
-            if has_nat && schedule.needs_keys() {
+            if schedule.needs_keys(has_nat) {
                 silent_peers.push(sas.peer());
             }
             if let (None, Some(fault)) = (old_fault, schedule.fault()) {
@@ -228,8 +228,11 @@ impl Schedule {
         (self.unanswered_rounds > MAX_LOST).then_some(fault)
     }
 
-    fn needs_keys(&self) -> bool {
-        self.fault().is_some() && self.unanswered_rounds.is_multiple_of(REKEY_INTERVAL)
+    /// Without NAT, a restarted peer starts an exchange itself, so the requests become rarer.
+    fn needs_keys(&self, has_nat: bool) -> bool {
+        let rounds = self.unanswered_rounds;
+        let is_due = has_nat || (rounds / REKEY_INTERVAL).is_power_of_two();
+        self.fault().is_some() && rounds.is_multiple_of(REKEY_INTERVAL) && is_due
     }
 }
 
@@ -299,10 +302,19 @@ mod tests {
     }
 
     #[test]
+    fn a_faulty_tunnel_without_nat_gets_new_keys_ever_more_rarely() {
+        let needs_keys = |rounds: &u32| {
+            Schedule { unanswered_rounds: *rounds, ..Schedule::default() }.needs_keys(false)
+        };
+        assert!((0..100).filter(needs_keys).eq([5, 10, 20, 40, 80]));
+    }
+
+    #[test]
     fn a_silent_peer_gets_fewer_keepalives_and_new_keys_every_five_rounds() {
         let mut schedule = Schedule::default();
         let rounds = Vec::from_iter(
-            (0..100).map(|_| (schedule.tick([0, 0], true, NAT_INTERVAL), schedule.needs_keys())),
+            (0..100)
+                .map(|_| (schedule.tick([0, 0], true, NAT_INTERVAL), schedule.needs_keys(true))),
         );
         assert_eq!(rounds.iter().filter(|(is_due, _)| *is_due).count(), 60 + 8);
         let rekeys = (1..).zip(&rounds).filter(|(_, (_, needs_keys))| *needs_keys);

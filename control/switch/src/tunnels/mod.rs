@@ -7,6 +7,8 @@ mod next_hops;
 mod path_mtu;
 mod problems;
 mod sites;
+mod stale_keys;
+mod static_sas;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -31,12 +33,15 @@ use crate::{Switch, SwitchError, compile, underlay_choice};
 use keepalive::{Fault, Keepalives};
 use next_hops::{NextHopTracker, peer_by_port};
 use path_mtu::PmtuTracker;
+use static_sas::StaticSaStore;
 
 /// The monitors that keep the paths to all peers current.
 pub(crate) struct Tunnels {
     next_hops: NextHopTracker,
     pmtu: PmtuTracker,
     keepalives: Keepalives,
+    stale_keys: stale_keys::StaleKeys,
+    pub(crate) static_sas: StaticSaStore,
     /// `host.keepalive`.
     keepalive_interval: Duration,
     hubs: hubs::Hubs,
@@ -85,6 +90,7 @@ impl Switch {
     pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.objects();
         let changed_peers = self.paths.install_static_sas(model, &self.manual, since_epoch());
+        self.tunnels.static_sas.adopt(&self.paths, &mut self.plane);
         self.split().1.reroute(&changed_peers)
     }
 
@@ -109,7 +115,10 @@ impl Switch {
     pub fn maintain_tunnels(&mut self) -> Result<Vec<PeerId>, SwitchError> {
         let (parts, mut context) = self.split();
         parts.tunnels.hubs.maintain(&mut context)?;
-        parts.tunnels.send_keepalives(&mut context)
+        parts.tunnels.static_sas.maintain(context.paths);
+        let mut peers = parts.tunnels.send_keepalives(&mut context)?;
+        peers.extend(parts.tunnels.stale_keys.find(context.paths));
+        Ok(peers)
     }
 
     /// Handles a notice about a tunnel. Returns the peer that has asked for keys, if any. Only a
@@ -176,6 +185,7 @@ impl Part for Tunnels {
                 let rerouted = self.next_hops.resolve(ports, next, paths);
                 plan.rerouted =
                     rerouted.union(paths.install_static_sas(next, static_sas, since_epoch()));
+                self.static_sas.adopt(paths, plane);
             }
             Phase::Finish => {
                 self.update_underlay(context)?;
@@ -195,6 +205,8 @@ impl Tunnels {
             next_hops: NextHopTracker::default(),
             pmtu: PmtuTracker::default(),
             keepalives: Keepalives::default(),
+            stale_keys: stale_keys::StaleKeys::default(),
+            static_sas: StaticSaStore::new(&config.host.state),
             keepalive_interval: Duration::ZERO,
             hubs: hubs::Hubs::default(),
             routed_links: Vec::new(),

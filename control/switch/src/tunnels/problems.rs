@@ -25,6 +25,7 @@ impl Switch {
             let fix = "keep `hub = true` on one host: no hub relays for another";
             problems.push(Warning::new("network", &network.spec.name, problem, fix));
         }
+        problems.extend(self.tunnels.static_sas.problem());
         problems.extend(model.peers.values().filter_map(|peer| self.lost_fragments(peer)));
         for link in model.routed_links() {
             let name = &link.network.spec.name;

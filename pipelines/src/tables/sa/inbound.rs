@@ -1,9 +1,9 @@
 //! Inbound security associations (SAs), and their table by SPI.
 
 use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use dataplane::aead::{Cipher, Key};
 use dataplane::counters::Counter;
@@ -11,6 +11,7 @@ use dataplane::drops::Reason;
 use dataplane::ids::{PortId, Spi, WorkerId};
 use dataplane::time::Nanos;
 
+use super::SequenceMirror;
 use super::source::LastSource;
 use super::window::{self, Window};
 use crate::drops;
@@ -40,17 +41,37 @@ pub struct Inbound {
     packets: Counter,
     bytes: Counter,
     source: LastSource,
+    mirror: OnceLock<SequenceMirror>,
+    /// How many packets in a row had a used or old sequence number.
+    rejected_run: Counter,
+    /// The value of `packets` during that run.
+    rejected_at: Counter,
 }
 
 const NO_OWNER: u16 = 0;
+/// A shorter run of rejected packets may be duplicates that the network has made.
+const MIN_REJECTED_RUN: u64 = 3;
 
 impl Inbound {
     /// Creates an unused SA with extended sequence numbers and the default anti-replay window.
     pub fn new(spi: Spi, key: Key, peer: PortId) -> Self {
-        let (packets, bytes, source) = Default::default();
+        let (packets, bytes, source, mirror, rejected_run, rejected_at) = Default::default();
         let window = Window::new(window::DEFAULT_SIZE);
         let owner_worker = AtomicU16::new(NO_OWNER);
-        Self { spi, peer, extended: true, key, window, owner_worker, packets, bytes, source }
+        Self {
+            spi,
+            peer,
+            extended: true,
+            key,
+            window,
+            owner_worker,
+            packets,
+            bytes,
+            source,
+            mirror,
+            rejected_run,
+            rejected_at,
+        }
     }
 
     /// Switches to 32-bit sequence numbers, for peers without ESN.
@@ -108,12 +129,30 @@ impl Inbound {
             self.packets.set(*packets);
             self.bytes.set(*bytes);
             self.window.import_state(window);
+            self.update_mirror();
         }
     }
 
     /// Counts all sequence numbers up to `highest` as received. No worker may be decrypting.
     pub fn reject_up_to(&self, highest: u64) {
         self.window.import_state(&[highest]);
+    }
+
+    /// Where the SA copies its highest sequence number to, if anywhere.
+    pub fn mirror(&self) -> Option<&SequenceMirror> {
+        self.mirror.get()
+    }
+
+    /// Rejects all sequence numbers up to the mirror's, and keeps the mirror current. No worker may
+    /// be decrypting.
+    pub fn continue_from(&self, mirror: SequenceMirror) {
+        self.reject_up_to(self.mirror.get_or_init(|| mirror).read());
+    }
+
+    /// Whether the last few packets all had used or old sequence numbers. Either the sender's
+    /// counter was set back, or they were replayed.
+    pub fn rejects_sequence_numbers(&self) -> bool {
+        self.rejected_at.read() == self.packets() && self.rejected_run.read() >= MIN_REJECTED_RUN
     }
 
     #[inline(always)]
@@ -157,7 +196,26 @@ impl Inbound {
         self.window.advance(number)?;
         self.packets.add(1);
         self.bytes.add(bytes as u64);
+        self.update_mirror();
         Ok(())
+    }
+
+    #[inline(always)]
+    fn update_mirror(&self) {
+        if let Some(mirror) = self.mirror() {
+            mirror.write(self.top());
+        }
+    }
+
+    /// Records that the owner has dropped a packet.
+    #[cold]
+    pub(crate) fn reject(&self, reason: Reason) {
+        if reason == drops::REPLAYED || reason == drops::TOO_OLD {
+            let is_same_run = self.rejected_at.read() == self.packets();
+            self.rejected_run.set(if is_same_run { self.rejected_run.read() + 1 } else { 1 });
+            self.rejected_at.set(self.packets());
+        }
+        self.release_if_unauthenticated();
     }
 
     /// Makes `worker` the owner if there is none. Fails with the other worker that owns the SA.
@@ -181,9 +239,8 @@ impl Inbound {
 
     /// Releases the worker's ownership of the SA after a failed ICV check, unless an earlier packet
     /// was authentic.
-    #[cold]
-    pub(crate) fn release_if_unauthenticated(&self) {
-        if self.window.top() == 0 {
+    fn release_if_unauthenticated(&self) {
+        if self.packets() == 0 {
             self.owner_worker.store(NO_OWNER, Relaxed);
         }
     }
@@ -316,6 +373,31 @@ mod tests {
         assert_eq!((new.packets(), new.bytes(), new.top()), (1, 257, 67));
         assert_eq!(new.check_sequence(67), Err(drops::REPLAYED));
         assert_eq!(new.check_sequence(66), Ok(66));
+    }
+
+    #[test]
+    fn sa_rejects_what_another_with_its_mirror_has_accepted() {
+        let (mirror, old, new) = (SequenceMirror::default(), inbound(257, 3), inbound(257, 3));
+        old.continue_from(mirror.clone());
+        [67, 5].into_iter().for_each(|number| old.accept(number, 0).unwrap());
+        new.continue_from(mirror);
+        let results = [5, 67, 68].map(|low| new.check_sequence(low));
+        assert_eq!(results, [Err(drops::REPLAYED), Err(drops::REPLAYED), Ok(68)]);
+    }
+
+    #[test]
+    fn only_an_unbroken_run_of_old_sequence_numbers_is_reported() {
+        let sa = inbound(257, 3);
+        for number in 1..=2 {
+            sa.accept(number, 0).unwrap();
+            for reason in [drops::REPLAYED, drops::BAD_ICV, drops::TOO_OLD] {
+                assert!(!sa.rejects_sequence_numbers());
+                sa.reject(reason);
+            }
+            assert!(!sa.rejects_sequence_numbers());
+            sa.reject(drops::REPLAYED);
+            assert!(sa.rejects_sequence_numbers());
+        }
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! |---|---|---|---|
 //! | [`Outbound`]: sequence number, bytes | its worker in the [`OutboundSet`] | control | with the last snapshot that has it |
 //! | [`Outbound`]: the port for NAT traversal | control | its worker | likewise |
+//! | [`IvCounter`]: the range | control | its worker | likewise |
+//! | [`SequenceMirror`] | the SA's worker | control, and the next process | with the process |
 //! | [`Inbound`]: window, counters, last source | the owning worker | control | likewise |
 //! | [`Inbound`]: the owner | workers, by compare-and-swap | workers | likewise |
 //!
@@ -11,11 +13,15 @@
 //! long as the key, so no order of table updates can repeat a nonce.
 
 mod inbound;
+mod iv;
+mod mirror;
 mod outbound;
 mod source;
 mod window;
 
 pub use inbound::{Inbound, Table};
+pub use iv::{IvCounter, IvPrefix, MAX_RANDOM_IVS};
+pub use mirror::SequenceMirror;
 pub use outbound::{Outbound, OutboundSet, UdpEncap};
 pub use window::{DEFAULT_SIZE, SIZES, Window};
 

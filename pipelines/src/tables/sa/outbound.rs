@@ -1,15 +1,15 @@
 //! Outbound security associations (SAs): key, sequence number and byte count.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use dataplane::aead::{Cipher, Key};
 use dataplane::counters::Counter;
 use dataplane::ids::{Spi, WorkerId};
 use dataplane::wire::esp;
 
-use super::Aad;
+use super::{Aad, IvCounter, IvPrefix, SequenceMirror};
 
 /// The sender's end of a security association. It cannot be cloned, so each key has only one
 /// sequence counter.
@@ -31,7 +31,9 @@ pub struct Outbound {
     /// The destination port for [NAT traversal](Self::traverse_nat), or zero.
     nat_port: AtomicU16,
     key: Key,
-    first_iv: u64,
+    /// Without a counter, the IVs are [random](IvPrefix).
+    iv_counter: Option<IvCounter>,
+    mirror: OnceLock<SequenceMirror>,
     /// The sequence number of the last packet, zero before the first.
     pub(crate) last_seq: Counter,
     bytes: Counter,
@@ -52,7 +54,12 @@ impl Outbound {
     /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been
     /// used with `key`.
     pub fn new(spi: Spi, key: Key, first_iv: u64) -> Self {
-        let (nat_port, last_seq, bytes) = Default::default();
+        Self { iv_counter: Some(IvCounter::new(first_iv)), ..Self::negotiated(spi, key) }
+    }
+
+    /// Creates an unused SA with random IVs, for a key that no other SA has used.
+    pub fn negotiated(spi: Spi, key: Key) -> Self {
+        let (nat_port, mirror, last_seq, bytes) = Default::default();
         Self {
             spi,
             extended: true,
@@ -60,7 +67,8 @@ impl Outbound {
             in_udp: None,
             nat_port,
             key,
-            first_iv,
+            iv_counter: None,
+            mirror,
             last_seq,
             bytes,
         }
@@ -123,9 +131,24 @@ impl Outbound {
         if self.extended { u64::MAX } else { u32::MAX.into() }
     }
 
-    /// The initialisation vector of the first packet.
-    pub fn first_iv(&self) -> u64 {
-        self.first_iv
+    /// The counter of the IVs, unless they are random.
+    pub fn iv_counter(&self) -> Option<&IvCounter> {
+        self.iv_counter.as_ref()
+    }
+
+    /// Where the SA copies its sequence number to, if anywhere.
+    pub fn mirror(&self) -> Option<&SequenceMirror> {
+        self.mirror.get()
+    }
+
+    /// Continues after the mirror's sequence number, and keeps the mirror current. No worker may be
+    /// encrypting.
+    ///
+    /// Exhausted 32-bit numbers begin again, since a peer without an anti-replay window accepts
+    /// those (RFC 4303, 3.3.3).
+    pub fn continue_from(&self, mirror: SequenceMirror) {
+        let last_sequence = self.mirror.get_or_init(|| mirror).read();
+        self.last_seq.set(if last_sequence < self.max_packets() { last_sequence } else { 0 });
     }
 
     /// Exports the packet and byte counts for a hot restart, and disables this SA so that no
@@ -137,11 +160,11 @@ impl Outbound {
         counts
     }
 
-    /// Continues from the counts of an SA with the same key and first IV. No worker may be
-    /// encrypting.
+    /// Continues from the counts of an SA with the same key. No worker may be encrypting.
     pub fn take_over(&self, [packets, bytes]: [u64; 2]) {
         self.last_seq.set(packets.min(self.max_packets()));
         self.bytes.set(bytes);
+        self.update_mirror(self.packets());
     }
 
     #[inline(always)]
@@ -152,19 +175,38 @@ impl Outbound {
     /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they
     /// are exhausted.
     #[inline(always)]
-    pub(crate) fn next_sequence(&self, bytes: usize) -> Option<(u64, u64)> {
+    pub(crate) fn next_sequence(&self, prefix: IvPrefix, bytes: usize) -> Option<(u64, u64)> {
         let last_sequence = self.last_seq.read();
         if last_sequence == self.max_packets() {
             return None;
         }
-        self.last_seq.add(1);
+        let iv = match &self.iv_counter {
+            None => prefix.iv(last_sequence)?,
+            Some(counter) => {
+                let iv = counter.take()?;
+                self.update_mirror(last_sequence + 1);
+                iv
+            }
+        };
+        self.last_seq.set(last_sequence + 1);
         self.bytes.add(bytes as u64);
-        Some((last_sequence + 1, self.first_iv.wrapping_add(last_sequence)))
+        Some((last_sequence + 1, iv))
+    }
+
+    /// The AAD of a recently allocated sequence number, from the low 32 bits in its header.
+    #[inline(always)]
+    pub(crate) fn aad(&self, low: u32) -> Aad {
+        let last_sequence = self.last_seq.read();
+        #[expect(clippy::cast_possible_truncation, reason = "of the lower half")]
+        let distance = (last_sequence as u32).wrapping_sub(low);
+        Aad::new(self.spi, last_sequence.wrapping_sub(distance.into()), self.extended)
     }
 
     #[inline(always)]
-    pub(crate) fn aad(&self, iv: u64) -> Aad {
-        Aad::new(self.spi, iv.wrapping_sub(self.first_iv).wrapping_add(1), self.extended)
+    fn update_mirror(&self, number: u64) {
+        if let Some(mirror) = self.mirror() {
+            mirror.write(number);
+        }
     }
 }
 
@@ -206,17 +248,26 @@ impl Eq for OutboundSet {}
 mod tests {
     use super::*;
 
-    fn outbound(first_iv: u64) -> Outbound {
+    fn negotiated() -> Outbound {
         let key = Key::new(Cipher::Aes128Gcm, &[7; 16], [1, 2, 3, 4]).unwrap();
-        Outbound::new(Spi::new(257).unwrap(), key, first_iv)
+        Outbound::negotiated(Spi::new(257).unwrap(), key)
+    }
+
+    fn outbound(first_iv: u64) -> Outbound {
+        let Outbound { spi, key, .. } = negotiated();
+        Outbound::new(spi, key, first_iv)
+    }
+
+    fn next(sa: &Outbound, bytes: usize) -> Option<(u64, u64)> {
+        sa.next_sequence(IvPrefix::new(0xabcd), bytes)
     }
 
     #[test]
     fn sequence_numbers_start_at_one_and_ivs_at_first_iv() {
         let sa = outbound(u64::MAX - 1);
-        assert_eq!(sa.next_sequence(67), Some((1, u64::MAX - 1)));
-        assert_eq!(sa.next_sequence(67), Some((2, u64::MAX)));
-        assert_eq!(sa.next_sequence(67), Some((3, 0)));
+        assert_eq!(next(&sa, 67), Some((1, u64::MAX - 1)));
+        assert_eq!(next(&sa, 67), Some((2, u64::MAX)));
+        assert_eq!(next(&sa, 67), Some((3, 0)));
         assert_eq!((sa.packets(), sa.bytes()), (3, 201));
     }
 
@@ -224,20 +275,42 @@ mod tests {
     fn sequence_numbers_do_not_wrap() {
         for (sa, max) in [(outbound(5).short(), u32::MAX.into()), (outbound(5), u64::MAX)] {
             sa.last_seq.add(max - 1);
-            assert_eq!(sa.next_sequence(0), Some((max, 5_u64.wrapping_add(max - 1))));
-            assert_eq!(sa.next_sequence(0), None);
+            assert_eq!(next(&sa, 0), Some((max, 5)));
+            assert_eq!(next(&sa, 0), None);
             assert_eq!(sa.packets(), max);
         }
     }
 
     #[test]
     fn exported_sa_stops_sending_and_the_importing_sa_continues_its_sequence() {
-        let (old, new) = (outbound(5), outbound(5));
-        assert_eq!(old.next_sequence(67), Some((1, 5)));
+        let (old, new) = (negotiated(), negotiated());
+        assert_eq!(next(&old, 67), Some((1, 0xabcd_0000_0000)));
         new.take_over(old.export_and_disable());
-        assert_eq!(old.next_sequence(67), None);
-        assert_eq!(new.next_sequence(257), Some((2, 6)));
+        assert_eq!(next(&old, 67), None);
+        assert_eq!(next(&new, 257), Some((2, 0xabcd_0000_0001)));
         assert_eq!((new.packets(), new.bytes()), (2, 324));
+    }
+
+    #[test]
+    fn aad_has_the_upper_half_of_a_number_from_before_a_carry() {
+        let sa = negotiated();
+        sa.take_over([(1 << 32) - 2, 0]);
+        for (number, _) in [(); 3].map(|()| next(&sa, 0).unwrap()) {
+            let low = u32::try_from(number % (1 << 32)).unwrap();
+            assert_eq!(sa.aad(low).bytes(), Aad::new(sa.spi, number, true).bytes());
+        }
+    }
+
+    #[test]
+    fn sa_continues_from_the_mirror_of_another_unless_its_numbers_are_exhausted() {
+        let mirror = SequenceMirror::default();
+        mirror.write(u64::from(u32::MAX) - 1);
+        for expected in [u32::MAX.into(), 1, 2] {
+            let sa = outbound(5).short();
+            sa.continue_from(mirror.clone());
+            assert_eq!(next(&sa, 0), Some((expected, 5)));
+            let _ = sa.export_and_disable();
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other
 /// new name is reported as an accidental rename of a released one.
-const NEW_STATE_NAMES: [&str; 13] = [
+const NEW_STATE_NAMES: [&str; 14] = [
     "backend-states-1.json",
     "boot_id",
     "busy-peers",
@@ -24,6 +24,7 @@ const NEW_STATE_NAMES: [&str; 13] = [
     "keepalived-instances-1.json",
     "lan-addresses-1.json",
     "reserve",
+    "static-sas-1.json",
 ];
 /// The tables that keep rows when no object is left: the format number, and addresses in
 /// quarantine.

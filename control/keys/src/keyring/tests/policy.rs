@@ -6,7 +6,7 @@ use super::*;
 fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sas() {
     let policy = KeyPolicy::default();
     let usage = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
-    for (packets, bytes) in [(policy.packets, 0), (0, policy.bytes)] {
+    for (packets, bytes) in [(peer_state::MAX_PACKETS, 0), (0, policy.bytes)] {
         let (soft_limit, hard_limit) = (usage(packets, bytes), usage(2 * packets, 2 * bytes));
         let mut test = Fixture::with_sas();
         test.now += Duration::from_secs(4);
@@ -24,6 +24,16 @@ fn soft_packet_or_byte_limit_triggers_rekeying_and_the_hard_limit_removes_the_sa
         let Status { sending, failure, .. } = test.status();
         assert_eq!((sending, failure), (None, Some(KeyExchangeError::Broken)));
     }
+}
+
+#[test]
+fn restore_of_a_snapshot_removes_all_sas_and_starts_an_exchange_at_once() {
+    let mut test = Fixture::with_sas();
+    test.now += Duration::from_secs(1);
+    test.keyring.replace_all_keys(test.now);
+    assert_eq!(describe(&test.actions()).last().unwrap(), "connect");
+    let Status { sending, inbound, .. } = test.status();
+    assert_eq!((sending, inbound), (None, 0));
 }
 
 /// Rekeying is rate-limited, because only a few generations of old SAs can be kept for their grace
