@@ -12,8 +12,7 @@
 //! current-thread tokio runtime. Workers, the host stack, DNS, key negotiation, the cluster,
 //! metrics and the proxy for published ports have their own threads.
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod cli;

@@ -14,8 +14,7 @@
 //! | [`lab`] | namespaces, traffic, baselines and the scenarios of `heddle lab` |
 //! | [`compare`] | heddle against its baselines |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod cancel;

@@ -26,8 +26,7 @@
 //! | [`packet`] | parsing, header access and rewriting |
 //! | [`drops`] | drop reasons and their hints |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod acl;

@@ -24,8 +24,7 @@
 //! once, without waiting. Unread output waits in the client's own task, so a slow client blocks
 //! only itself, and for at most [`CLIENT_TIMEOUT`].
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod address_reuse;

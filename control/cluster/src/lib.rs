@@ -21,8 +21,7 @@
 //!
 //! Hosts of two versions interoperate during an upgrade; see [`state::version`].
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod epoch;

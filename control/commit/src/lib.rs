@@ -1,8 +1,7 @@
 //! The git commit for `heddle --version`. This is a macro, because a build script's output would
 //! recompile its package's library after every commit.
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 use std::path::Path;

@@ -29,8 +29,7 @@
 //! | `floating` | which floating addresses this host holds, and its answers for them |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod attachments;

@@ -11,8 +11,7 @@
 //! The recording side, which runs in the workers, is `pipelines::observe`. The advice that
 //! `explain` gives for each drop reason is in `pipelines` too.
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod addresses;

@@ -14,8 +14,7 @@
 //! | `swarm_networks` | a swarm's networks that heddle does not serve, and the host's routes to the others |
 //! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod cards;

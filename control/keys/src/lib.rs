@@ -46,8 +46,7 @@
 //! | `thread` | sockets and timers |
 //! | `vm_generation` | the kernel's notice that a memory snapshot was restored |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "fuzzing"))]

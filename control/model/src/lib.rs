@@ -25,8 +25,7 @@
 //! | [`store`], [`device_location`] | persistent state in redb, written before a change is acknowledged |
 //! | [`check`] | `heddle check` |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -2,8 +2,7 @@
 //! and netavark. They are clients of heddle's API, and depend on neither the switch nor the
 //! cluster.
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 mod acl;

@@ -16,8 +16,7 @@
 //!
 //! The `switch` crate starts them and compiles their results into the forwarding tables.
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod address_conflict;

@@ -26,8 +26,7 @@
 //! | `lasting_table` | nftables tables that hold while heddle is down, and from the boot on |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //!
-//! This crate is internal to heddle. The items of version 0.5.1 keep working, but are not meant for
-//! new programs. Later items are not offered, and can change in any version.
+//! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
 pub mod access;
