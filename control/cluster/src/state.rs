@@ -7,6 +7,7 @@ pub mod members;
 pub mod network_members;
 pub mod permissions;
 pub(crate) mod recovery;
+pub mod seal;
 pub mod version;
 pub mod view;
 

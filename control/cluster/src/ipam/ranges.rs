@@ -121,6 +121,13 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
+    /// The holders of the allocated blocks that overlap a range.
+    pub(crate) fn holders_in(&self, (first, last): Range) -> impl Iterator<Item = &Holder> {
+        let blocks = self.blocks.range(..=last).rev().map(|(_, block)| block);
+        let overlapping = blocks.take_while(move |block| block.last >= first);
+        overlapping.filter(|block| block.quarantined_until.is_none()).map(|block| &block.holder)
+    }
+
     /// Whether a number is a block of its own.
     pub(crate) fn is_single(&self, number: u128) -> bool {
         self.blocks.get(&number).is_some_and(|block| block.last == number)

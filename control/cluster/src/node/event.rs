@@ -7,6 +7,7 @@ use crate::raft::view::View;
 use crate::{HostId, gossip, records};
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "events are few, and each is handled at once")]
 pub(crate) enum NodeEvent {
     View(View),
     Records(HostId, records::RemoteRecords),

@@ -4,6 +4,7 @@
 //! Nothing changes on any host until that state is on disk. Other hosts then learn of the epoch
 //! from the new manager's certificate.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -24,10 +25,13 @@ use crate::raft::log_store::LogStore;
 use crate::raft::manager::FILE_NAME;
 use crate::raft::restart;
 use crate::raft::set_aside::replace_log;
-use crate::rpc::paths::{KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH, STATUS_PATH};
+use crate::rpc::RpcError;
+use crate::rpc::paths::{MEMBER_ALLOCATIONS_PATH, STATUS_PATH};
 use crate::state::State;
 use crate::state::members::{Member, addresses};
 use crate::state::recovery::MemberAllocations;
+use crate::state::seal::Issuer;
+use crate::state::view::View;
 use crate::{HostId, Role};
 
 /// The temporary file name of the recovered Raft log, until it is renamed to replace the old log.
@@ -136,8 +140,8 @@ impl MemberSurvey {
         Ok(Self { member_rpc, hosts })
     }
 
-    /// Updates `state` to the newest cluster view of any member, and returns each member's
-    /// networks, address blocks and ports.
+    /// Updates `state` to the newest cluster view that the managers have issued, and returns each
+    /// member's networks, address blocks and ports.
     async fn merge_member_state(
         &self,
         state: &mut State,
@@ -146,22 +150,15 @@ impl MemberSurvey {
         let request = StatusRequest { confirms_quorum: true, ..StatusRequest::default() };
         let statuses: BTreeMap<_, Status> =
             self.member_rpc.call_all(addresses(&self.hosts), STATUS_PATH, request).await;
-        if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
-            return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
-        }
-        let newest_status = statuses.iter().max_by_key(|(_, status)| status.revision);
-        if let Some((&host, status)) =
-            newest_status.filter(|(_, status)| status.revision > state.view_revision)
-        {
-            if status.authority != self.member_rpc.trust.ca_fingerprint() {
-                return Err(MaintenanceError::OtherAuthority);
+        for (&host, _) in statuses.iter().filter(|(_, status)| status.has_quorum) {
+            if self.may_be_leader(state, host).await {
+                return Err(MaintenanceError::HasQuorum(self.hosts[&host].name.clone()));
             }
-            let view = self.member_rpc.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &());
-            state.catch_up_with(&view.await.map_err(Error::from)?);
         }
         if let Some(NodeState { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
         }
+        self.catch_up(state, &statuses).await?;
         let unresponsive: BTreeSet<_> =
             self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
         let peers =
@@ -171,6 +168,74 @@ impl MemberSurvey {
             previous.map(|node| (node.host_id(), node.handler.status.member_allocations()));
         allocations.extend(own_allocations);
         Ok(allocations)
+    }
+
+    /// Whether the managers have made `host` one of them, as far as seals can tell.
+    async fn may_be_leader(&self, state: &State, host: HostId) -> bool {
+        let is_manager = |members: &BTreeMap<HostId, Member>| {
+            members.get(&host).is_some_and(|member| member.role == Role::Manager)
+        };
+        if !state.roster.has_sealed_views() || is_manager(state.roster.members()) {
+            return true;
+        }
+        let view = self.view_of(state, host).await;
+        view.is_some_and(|(view, issuer)| issuer.is_some() && is_manager(&view.members))
+    }
+
+    /// Updates `state` to the members' newest sealed view. A view without a valid seal counts only
+    /// if the resulting state has a manager that seals none.
+    async fn catch_up(
+        &self,
+        state: &mut State,
+        statuses: &BTreeMap<HostId, Status>,
+    ) -> Result<(), MaintenanceError> {
+        let mut newest_first = Vec::from_iter(statuses);
+        newest_first.sort_by_key(|(_, status)| Reverse(status.revision));
+        let mut newest_unsealed = None;
+        let mut unsealed_hosts = Vec::new();
+        for (&host, status) in newest_first {
+            if status.revision <= state.view_revision {
+                break;
+            }
+            match self.view_of(state, host).await {
+                Some((view, Some(Issuer::SameAuthority))) => state.catch_up_with(&view),
+                Some((_, Some(Issuer::LaterAuthority))) => {
+                    return Err(MaintenanceError::OtherAuthority);
+                }
+                Some((view, None)) => {
+                    unsealed_hosts.push(self.hosts[&host].name.as_str());
+                    newest_unsealed.get_or_insert((view, status.authority));
+                }
+                None => {}
+            }
+        }
+        let Some((view, authority)) = newest_unsealed else { return Ok(()) };
+        let hosts = unsealed_hosts.join(", ");
+        if state.roster.has_sealed_views() {
+            tracing::warn!(hosts, "the recovery ignores cluster state that no manager has signed");
+        } else if view.revision > state.view_revision {
+            if authority != self.member_rpc.trust.ca_fingerprint() {
+                return Err(MaintenanceError::OtherAuthority);
+            }
+            tracing::warn!(
+                hosts,
+                "the recovery adopts unsigned cluster state, because a manager had a protocol \
+                 version before 6: check the members and networks"
+            );
+            state.catch_up_with(&view);
+        }
+        Ok(())
+    }
+
+    /// Fetches a member's view, and checks its seal.
+    async fn view_of(&self, state: &State, host: HostId) -> Option<(View, Option<Issuer>)> {
+        let Member { name, address, .. } = &self.hosts[&host];
+        let log_error = |error: &RpcError| {
+            tracing::warn!(host = name, %error, "the recovery cannot get a member's cluster state");
+        };
+        let view = self.member_rpc.view(host, *address).await.inspect_err(log_error).ok()?;
+        let issuer = state.roster.seal_key()?.issuer_of(&view);
+        Some((view, issuer))
     }
 }
 

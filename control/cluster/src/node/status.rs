@@ -24,7 +24,7 @@ use crate::ipam_client::grants::GrantStore;
 use crate::pki::trust::ClusterTrust;
 use crate::pki::verifiers::CaVerifier;
 use crate::raft::view::View;
-use crate::rpc::paths::STATUS_PATH;
+use crate::rpc::paths::{KNOWN_VIEW_PATH, STATUS_PATH};
 use crate::rpc::{RpcClient, RpcError};
 use crate::state::recovery::MemberAllocations;
 
@@ -157,6 +157,11 @@ impl MemberRpc {
 
     pub(crate) async fn status(&self, host: HostId, at: SocketAddr) -> Result<Status, RpcError> {
         self.call(host, at, STATUS_PATH, &StatusRequest::default()).await
+    }
+
+    /// Fetches a member's stored view, whose seal is not checked here.
+    pub(crate) async fn view(&self, host: HostId, at: SocketAddr) -> Result<View, RpcError> {
+        self.call(host, at, KNOWN_VIEW_PATH, &()).await.map(View::unpack_seal)
     }
 
     /// Queries the status of each of `hosts`, and omits those that do not answer.

@@ -47,6 +47,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event that the cluster thread reports to the daemon.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "events are few, and each is handled at once")]
 pub enum ClusterEvent {
     /// A new view of the cluster. It is empty when this host has left.
     Cluster(View),

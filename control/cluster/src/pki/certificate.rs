@@ -16,6 +16,7 @@ use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use crate::epoch::Epoch;
+use crate::state::seal::SealKey;
 use crate::{HostId, Role};
 
 /// The validity period of a host certificate.
@@ -99,6 +100,10 @@ impl Authority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = ca_parameters()?.self_signed(&key)?.pem();
         Ok(Self { certificate, key: SecretString(key.serialize_pem()) })
+    }
+
+    pub(crate) fn seal_key(&self) -> SealKey {
+        SealKey::derive(&self.key)
     }
 
     /// Issues a certificate in PEM for the public key of `peer_cert`. `now` is the Unix time.

@@ -16,6 +16,7 @@ use super::log_store::{Error, LogStore, Snapshot};
 use super::types::{Entry, LogId, RaftTypes, StorageError};
 use super::view::{Revision, Update, View};
 use crate::HostId;
+use crate::state::catalog::CATALOG_VERSION;
 use crate::state::{Reply, State};
 
 type Membership = StoredMembership<HostId, BasicNode>;
@@ -86,7 +87,7 @@ impl StateMachine {
         }
     }
 
-    /// The same as [`Self::view`] as of the last change that hosts are notified of, without a copy.
+    /// The same as [`Self::view`] as of the last change that hosts are notified of, with its seal.
     pub(crate) fn latest_view(&self) -> Ref<'_, View> {
         Ref::map(self.recent_views.borrow(), |views| views.front().expect("`new` adds a view"))
     }
@@ -106,12 +107,21 @@ impl StateMachine {
                 if !is_removed && general == known.general {
                     return Update::Neighbours { present, presence, stays };
                 }
-                let view = View { present: Some(present), presence, stays, ..self.view() };
+                let mut view =
+                    View { present: Some(present), presence, stays, ..self.latest_view().clone() };
+                // A host without the catalog would take the seal for a network.
+                let has_catalog =
+                    view.members.get(&host).is_some_and(|member| member.version >= CATALOG_VERSION);
+                let seal = view.seal.take().filter(|_| has_catalog);
                 let is_known_view = |old: &&View| known.is_whole && old.revision == known.general;
-                return match self.recent_views.borrow().iter().find(is_known_view) {
+                let mut update = match self.recent_views.borrow().iter().find(is_known_view) {
                     Some(base) => view.changes_since(base),
                     None => Update::View(Box::new(view)),
                 };
+                if let Some(seal) = seal {
+                    update.pack_seal(seal);
+                }
+                return update;
             }
             // `self` holds the sender, so this cannot fail.
             let _ = counters.changed().await;
@@ -131,7 +141,8 @@ impl StateMachine {
         let mut recent_views = self.recent_views.borrow_mut();
         if recent_views.front().is_none_or(|last| last.revision != view_revision) {
             recent_views.truncate(MAX_RECENT_VIEWS - 1);
-            recent_views.push_front(self.view());
+            let view = self.view();
+            recent_views.push_front(View { seal: self.state().roster.seal(&view), ..view });
         }
     }
 

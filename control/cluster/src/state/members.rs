@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::version::CA_ROTATION_VERSION;
+use super::seal::{MAX_FORMER_KEYS, SealKey};
+use super::version::{CA_ROTATION_VERSION, SEALS_VERSION};
 use crate::epoch::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
@@ -76,6 +77,9 @@ pub struct MemberTable {
     /// worker may have.
     #[serde(default = "default_version")]
     used_version: u32,
+    /// The seal keys of the last former CAs, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) former_seal_keys: Vec<SealKey>,
 }
 
 /// A change of the membership or of the cluster's settings.
@@ -198,6 +202,12 @@ impl MemberTable {
         self.members.values().find(|member| member.version < version)
     }
 
+    /// Whether all managers seal their views, so that a later view without a seal is forged. The
+    /// versions that workers report have no part in this.
+    pub(crate) fn has_sealed_views(&self) -> bool {
+        self.managers().all(|(_, manager)| manager.version >= SEALS_VERSION)
+    }
+
     /// The underlay addresses of all members.
     pub fn underlay(&self) -> impl Iterator<Item = IpAddr> {
         self.members.values().flat_map(|member| member.underlay.iter().copied())
@@ -209,6 +219,10 @@ impl MemberTable {
         let first_member = self.members.keys().next().copied().unwrap_or_default();
         match change {
             Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
+                if let Some(key) = self.seal_key().filter(|_| self.has_sealed_views()) {
+                    self.former_seal_keys.insert(0, key);
+                    self.former_seal_keys.truncate(MAX_FORMER_KEYS);
+                }
                 self.authority = Some(authority);
                 self.secrets = secrets;
                 Ok(first_member)

@@ -2,8 +2,9 @@
 //!
 //! That state may be older than what hosts know and use, so their knowledge takes precedence: the
 //! newest view for members, networks and services, and each host's own list for its addresses and
-//! ports.
+//! ports, as far as that takes nothing from another host that reports.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::secret_string::SecretString;
@@ -13,6 +14,7 @@ use super::State;
 use super::catalog::CatalogEntry;
 use super::members::{Change, Member, MembershipError};
 use crate::epoch::Epoch;
+use crate::ipam::allocator::AllocRequest;
 use crate::ipam::grants::HeldGrants;
 use crate::state::view::View;
 use crate::{HostId, Role};
@@ -71,19 +73,27 @@ impl State {
         for (host, _) in members.extract_if(.., |host, other| is_replaced(host, other)) {
             self.release_host(host);
         }
+        let mut reports: Vec<_> =
+            reported.iter().filter(|(host, _)| members.contains_key(host)).collect();
+        reports.sort_by_key(|(host, _)| Reverse(members[host].role));
         members.values_mut().for_each(|member| member.role = Role::Worker);
         self.roster.restore(members);
         let version = manager.version.min(self.roster.max_member_version());
         let host = self.roster.apply(Change::Admit(Member { version, ..manager }))?;
         self.roster.epoch = epoch;
-        for (&host, MemberAllocations { networks, grants }) in reported {
-            if self.roster.members().contains_key(&host) {
-                self.allocations.restore_grants(host, grants, self.clock.now);
+        let grants: Vec<_> =
+            reports.iter().map(|(host, report)| (**host, &report.grants)).collect();
+        for host in self.allocations.restore_grants(&grants, self.clock.now) {
+            tracing::warn!(%host, "the recovery ignores addresses or ports that a host reports: \
+                they are invalid, or belong to another host or to the cluster");
+        }
+        for (&host, MemberAllocations { networks, .. }) in reports {
+            if (AllocRequest::Attend { networks: networks.clone() }).is_bounded() {
                 self.presence.attend(host, networks.clone());
-                // Cached replies are dropped, so that a retried request does not return a grant
-                // that the host did not report.
-                self.last_replies.remove(&host);
             }
+            // Cached replies are dropped, so that a retried request does not return a grant that
+            // the host did not report.
+            self.last_replies.remove(&host);
         }
         self.view_revision = epoch.first_log_index();
         self.presence.raise_revision(self.view_revision, self.roster.members().keys().copied());
@@ -96,7 +106,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ipam::allocator::{AllocRequest, Grant};
+    use crate::ipam::allocator::Grant;
+    use crate::ipam::catalog::{CatalogChange, ServiceDefinition};
     use crate::node::maintenance::Backup;
     use crate::testing::{create_network_in, member, publish};
 
@@ -106,6 +117,51 @@ mod tests {
 
     fn lease(network: &str) -> AllocRequest {
         AllocRequest::Lease { network: network.to_owned(), v6: true }
+    }
+
+    #[test]
+    fn reported_allocations_take_nothing_from_the_cluster_or_from_another_reporting_host() {
+        let mut state = State::default();
+        for (number, role) in [(1, Role::Worker), (2, Role::Worker), (3, Role::Manager)] {
+            state.roster.apply(Change::Admit(member(number, role))).unwrap();
+        }
+        allocate(&mut state, 3, create_network_in("web", "fd00:1::/64", String::new()));
+        let (name, network) = ("front".to_owned(), "web".to_owned());
+        let service =
+            ServiceDefinition { name, network, ports: vec![(6, 80)], ..Default::default() };
+        state
+            .change_catalog(HostId(3), CatalogChange::PutService { service, expected: None })
+            .unwrap();
+        let use_network = |state: &mut State, host| {
+            [lease("web"), publish(None, "own", "web")].map(|op| allocate(state, host, op))
+        };
+        let recorded = use_network(&mut state, 2);
+        let mut recovered = state.clone();
+        let [own, managers] = [1, 3].map(|host| use_network(&mut state, host));
+        let gateway = "fd00:1::1".parse().unwrap();
+        let port = |port, service: &str| Grant::Port {
+            protocol: 6,
+            port,
+            service: service.into(),
+            network: "web".into(),
+        };
+        let invalid = [
+            Grant::Addresses { network: "web".into(), first: gateway, last: gateway },
+            port(80, "front"),
+            port(81, &"x".repeat(257)),
+        ];
+        let report = |held: &[Grant]| {
+            let mut grants = HeldGrants::default();
+            grants.apply_grant(&Grant::All(held.to_vec()));
+            MemberAllocations { networks: [4096].into(), grants }
+        };
+        let forged = [&own[..], &recorded, &managers, &invalid].concat();
+        let reports = [(1, &forged[..]), (2, &recorded), (3, &managers)];
+        let reports = reports.map(|(host, held)| (HostId(host), report(held))).into();
+        recovered.begin_epoch(Epoch(7), member(3, Role::Manager), &reports).unwrap();
+        for host in (0..=3).map(HostId) {
+            assert_eq!(recovered.allocations.held_by(host), state.allocations.held_by(host));
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
 //! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network; the network key `fragment` |
 //! | 5 | the notices by which hosts agree on the holder of a VIP; [floating addresses](crate::floating) |
-//! | 6 | [the creators](super::creators) of networks and services |
+//! | 6 | [the creators](super::creators) of networks and services; [sealed views](super::seal) |
 
 use std::collections::BTreeMap;
 
@@ -45,6 +45,9 @@ pub const FAILOVER_NOTICES_VERSION: u32 = 5;
 
 /// The version since which the managers record which worker has created a network or a service.
 pub const CREATORS_VERSION: u32 = 6;
+
+/// The version since which a manager [seals](super::seal) its views.
+pub(crate) const SEALS_VERSION: u32 = 6;
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION_VERSION: u32 = 2;

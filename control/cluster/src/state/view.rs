@@ -11,6 +11,7 @@ use crate::pki::certificate::HostClaims;
 use crate::state::gossip_keys::GossipKeyring;
 use crate::state::members::Member;
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
+use crate::state::seal::Seal;
 use crate::{HostId, Role};
 
 /// After an update of its network peers, a host delays its next poll by this much per peer in its
@@ -70,6 +71,9 @@ pub struct View {
     /// The epochs that determine which record sets of the hosts in `present` are still valid.
     #[serde(default)]
     pub stays: MembershipEpochs,
+    /// The proof that the managers have issued this view.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal: Option<Seal>,
     /// Whether this process received the view from a manager, instead of loading it from disk.
     #[serde(skip)]
     pub is_whole: bool,
@@ -101,7 +105,7 @@ impl View {
     pub fn take(&mut self, update: Update) -> Duration {
         match update {
             Update::View(view) => {
-                *self = Self { is_whole: true, ..*view };
+                *self = Self { is_whole: true, ..*view }.unpack_seal();
                 Duration::ZERO
             }
             Update::Changes { mut view, hosts, networks } => {

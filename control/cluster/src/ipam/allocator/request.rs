@@ -106,7 +106,7 @@ pub enum AllocRequest {
 }
 
 /// The result of a successful allocation operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Grant {
     /// All address blocks and published ports that the requesting host holds.
     All(Vec<Grant>),
@@ -138,7 +138,7 @@ pub enum Grant {
 }
 
 /// The cluster-wide definition of a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NetworkDefinition {
     /// The network's name.
     pub name: String,

@@ -1,6 +1,7 @@
 //! Tests with several hosts on loopback, each with its own cluster thread and state directory.
 
 mod flooding;
+mod forged_views;
 mod moved;
 mod permissions;
 mod stored_state;
