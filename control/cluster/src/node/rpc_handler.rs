@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::admission::{Admission, JoinRequest, new_join_secrets};
 use super::duplicate;
 use super::maintenance::Backup;
-use super::rollback::RollbackDetector;
+use super::rollback::{RevisionClaim, RollbackDetector};
 use super::status::{LocalStatus, MemberRpc, STATUS_TIMEOUT, StatusRequest};
 use crate::epoch::Epoch;
 use crate::ipam::allocator::AllocRequest;
@@ -201,7 +201,7 @@ impl RpcHandler {
         {
             return response;
         }
-        manager.serve_member(&self.rollback, caller, host, path, body).await
+        manager.serve_member(self, caller, host, path, body).await
     }
 }
 
@@ -338,7 +338,7 @@ impl Manager {
 
     async fn serve_member(
         &self,
-        rollback: &RollbackDetector,
+        handler: &RpcHandler,
         caller: &Caller,
         host: HostId,
         path: &str,
@@ -346,13 +346,15 @@ impl Manager {
     ) -> Response {
         // The caller's role is read from the member table, because the role in its certificate may
         // be outdated.
-        let is_manager = self.member(host)?.role == Role::Manager;
+        let Member { role, address, .. } = self.member(host)?;
+        let is_manager = role == Role::Manager;
         let refuse = |reason: &str| Err(RpcError::refused(reason));
         let refuse_worker = |action: &str| refuse(&format!("only managers may {action}"));
         match path {
             VIEW_PATH => {
                 let revision: Revision = serde_json::from_slice(body)?;
-                rollback.check(self, revision.general).await?;
+                let claim = RevisionClaim { host, address, revision: revision.general };
+                handler.rollback.check(self, &handler.member_rpc, claim).await?;
                 let update = self.machine.next(host, revision);
                 encode_response(&timeout(view_poll_timeout(since_epoch()), update).await.ok())
             }

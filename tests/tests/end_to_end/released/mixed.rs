@@ -15,6 +15,42 @@ test_each_release! {
     no_handshake_at_a_published_port_is_lost_in_the_upgrade,
 }
 
+mod rollback {
+    use super::*;
+
+    test_each_release! {
+        since_0_6:
+        #[ignore = "it needs the released binary: tests/run released"]
+        a_released_workers_view_reveals_and_repairs_a_rollback,
+    }
+
+    /// The worker must keep the managers' signature, whether or not its version knows of it.
+    fn a_released_workers_view_reveals_and_repairs_a_rollback(release: &Release) {
+        let pair = HostPair::new(release);
+        let manager = pair.start_first(&heddle());
+        let worker = pair.start_second("host-b", SECOND_ADDRESS, &release.binary());
+        worker.join(&manager.init_cluster(), FIRST_ADDRESS);
+        manager.wait_for_members(|member| member.state == "alive");
+        manager.stop();
+        let (state, copy) = (pair.state_dir(), pair.state_dir().with_extension("copy"));
+        stdout_of(Command::new("cp").arg("-a").args([&state, &copy]));
+
+        let manager = pair.start_first(&heddle());
+        for name in ["later", "last"] {
+            manager.run_until_accepted(&format!("network create {name} --driver overlay"));
+            worker.run_until_accepted(&format!("network inspect {name}"));
+        }
+        manager.stop();
+        fs::remove_dir_all(&state).unwrap();
+        fs::rename(&copy, &state).unwrap();
+
+        let manager = pair.start_first(&heddle());
+        wait_until("the rollback is detected", || pair.first_log().contains("was rolled back"));
+        manager.run("cluster recover");
+        manager.run_until_accepted("network inspect last");
+    }
+}
+
 /// Version 0.4.0 reads the current format of the handoff, so it can take over.
 mod downgrade {
     use super::*;

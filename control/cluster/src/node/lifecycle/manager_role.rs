@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::state::NodeState;
 use crate::epoch::Epoch;
 use crate::node::error::Error;
-use crate::node::rollback::{self, newest_revision};
+use crate::node::rollback::{self, find_lost_revision};
 use crate::node::status::{MemberRpc, Status, StatusRequest};
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::{self, FILE_NAME, Manager, SNAPSHOT_INTERVAL};
@@ -156,8 +156,9 @@ impl ManagerRole {
         }
         let log = LogStore::open(&path).map_err(manager::Error::from)?;
         if log.is_sole_voter(host) {
-            let revision = newest_revision(&node.member_rpc, node.peer_addresses()).await;
-            let revision = revision.max(node.credentials.view.revision);
+            let lost = find_lost_revision(&log, &node.member_rpc, node.peer_addresses()).await;
+            let lost = lost.map_err(manager::Error::from)?;
+            let revision = lost.unwrap_or_default().max(node.credentials.view.revision);
             if revision > log.last_index() {
                 return Err(record_rollback(node, revision));
             }

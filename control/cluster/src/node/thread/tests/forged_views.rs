@@ -3,6 +3,8 @@
 use super::*;
 use crate::ipam::allocator::NetworkDefinition;
 use crate::node::maintenance::{Backup, MaintenanceError};
+use crate::rpc::paths::VIEW_PATH;
+use crate::state::view::{Revision, Update};
 
 /// Restarts a worker with a view of a far higher revision, in which the other workers are missing
 /// and all networks are replaced.
@@ -67,4 +69,26 @@ fn roll_back_a_ca_rotation(cluster: u8) -> [Host; 2] {
 fn recovery_refuses_a_state_from_before_a_ca_rotation() {
     let [manager, _worker] = roll_back_a_ca_rotation(212);
     assert_fails_with(recover(&manager, 212, None), "another CA");
+}
+
+#[test]
+fn forged_revision_stops_no_leader_and_no_start_of_a_sole_manager() {
+    let [manager, mut worker] = form_cluster(213);
+    worker.wait_for_members(2);
+    let forger = forge_view(worker);
+    let (directory, address) = (forger.directory.path(), manager.node_info(213).address);
+    let revision = Revision { general: forger.view.revision, ..Revision::default() };
+    let poll = call_as_member::<Option<Update>>(directory, address, VIEW_PATH, &revision);
+    assert!(matches!(poll, Err(RpcError::Elsewhere(None))), "{poll:?}");
+    manager.allocate(create("web")).unwrap();
+    manager.restart().allocate(create("db")).unwrap();
+}
+
+#[test]
+fn rollback_is_detected_across_a_ca_rotation() {
+    let [mut manager, _worker] = roll_back_a_ca_rotation(214);
+    manager.wait_until("the rollback is detected", |host| {
+        let problem = host.thread.health().blocking_recv().unwrap().problem;
+        problem.is_some_and(|problem| problem.contains("rolled back"))
+    });
 }
