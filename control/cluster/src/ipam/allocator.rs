@@ -9,6 +9,7 @@ mod catalog;
 mod limits;
 mod request;
 mod restore;
+mod shares;
 mod spares;
 mod usage;
 
@@ -23,6 +24,7 @@ use super::ranges::{Range, RangeAllocator};
 use crate::HostId;
 
 pub use request::{AllocError, AllocRequest, Grant, NetworkDefinition, SubnetRequest};
+pub(crate) use shares::Share;
 pub use spares::Shortage;
 pub use usage::Usage;
 

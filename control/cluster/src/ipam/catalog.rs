@@ -422,7 +422,7 @@ fn check_revision(actual: Option<u64>, expected: Option<u64>) -> Result<(), Allo
 
 /// An upper bound on a service's encoded size in a cluster view, where its strings are JSON-escaped
 /// twice.
-fn encoded_bytes(service: &ServiceDefinition) -> usize {
+pub(super) fn encoded_bytes(service: &ServiceDefinition) -> usize {
     let escaped_len = |byte| match byte {
         b'"' | b'\\' => 4,
         ..b' ' => 7,
@@ -447,7 +447,7 @@ const CHANGE_REQUEST_NAME: &str = "/catalog";
 const MAX_CHANGE_BYTES: usize = 256 << 10;
 /// The total size limit of all service definitions, chosen so that a full cluster view fits into
 /// one RPC response.
-const MAX_TOTAL_BYTES: usize = 12 << 20;
+pub(super) const MAX_TOTAL_BYTES: usize = 12 << 20;
 /// The estimated size of a catalog entry's names, JSON keys and numbers, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 const MAX_ID_BYTES: usize = 64;

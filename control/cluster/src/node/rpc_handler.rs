@@ -372,7 +372,7 @@ impl Manager {
                 }
                 self.authorize(&request).await?;
                 let operation = self.machine.state().operation_for(request);
-                encode_response(&self.propose(operation).await?)
+                encode_response(&self.propose(operation.map_err(RpcError::refused)?).await?)
             }
             NODE_INFO_PATH => {
                 let member = serde_json::from_slice(body)?;

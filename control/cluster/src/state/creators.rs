@@ -3,13 +3,16 @@
 //!
 //! [`permissions`](super::permissions) checks the creator before a request enters the log, in every
 //! protocol version. The state machine checks it again, since an object can be replaced in between.
+//!
+//! The state machine also keeps a worker within its [share](Share) of the cluster's limits. For a
+//! request that gets the older command, the leader checks the share instead.
 
 use std::net::IpAddr;
 
 use super::catalog::CatalogChange;
 use super::version::CREATORS_VERSION;
 use super::{RaftOperation, Request, State};
-use crate::ipam::allocator::{AllocError, AllocRequest, AllocResult};
+use crate::ipam::allocator::{AllocError, AllocRequest, AllocResult, Share};
 use crate::{HostId, Role};
 
 /// What an operation does to the network or service with this name.
@@ -37,18 +40,22 @@ impl Effect {
 }
 
 impl State {
-    /// The command for a member's request. Only a request that concerns a creator gets the newer
-    /// command, because the cluster admits no older worker after that.
-    pub(crate) fn operation_for(&self, request: Request) -> RaftOperation {
+    /// The command for a member's request. Only a request that concerns a creator or publishes a
+    /// port gets the newer command, because the cluster admits no older worker after that.
+    pub(crate) fn operation_for(&self, request: Request) -> AllocResult<RaftOperation> {
         let role = self.roster.members().get(&request.host).map(|member| member.role);
-        if role == Some(Role::Worker)
-            && request.asks.iter().any(|op| Effect::of(op).is_some())
+        if role != Some(Role::Worker) {
+            return Ok(RaftOperation::Serve(request));
+        }
+        let needs_worker_rules =
+            |op| Effect::of(op).is_some() || matches!(op, AllocRequest::Publish { .. });
+        if request.asks.iter().any(needs_worker_rules)
             && self.roster.lacks(CREATORS_VERSION).is_none()
         {
-            RaftOperation::ServeWorker(request)
-        } else {
-            RaftOperation::Serve(request)
+            return Ok(RaftOperation::ServeWorker(request));
         }
+        request.asks.iter().try_for_each(|op| self.share_of(request.host).check(op))?;
+        Ok(RaftOperation::Serve(request))
     }
 
     pub(super) fn allocate_for_worker(
@@ -64,6 +71,7 @@ impl State {
         if let Some(CatalogChange::PutService { service, .. }) = CatalogChange::from_request(&op) {
             self.allocations.check_no_takeover(&service, host)?;
         }
+        self.share_of(host).check(&op)?;
         let grant = self.allocate(host, op, underlay)?;
         match effect {
             Some(Effect::CreatesNetwork(name)) => {
@@ -78,6 +86,10 @@ impl State {
             _ => {}
         }
         Ok(grant)
+    }
+
+    fn share_of(&self, worker: HostId) -> Share<'_> {
+        Share { worker, allocations: &self.allocations, catalog: &self.catalog }
     }
 
     /// Whether the operation changes an existing object that `host` has not created.

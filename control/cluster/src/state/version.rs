@@ -16,7 +16,7 @@
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
 //! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network; the network key `fragment` |
 //! | 5 | the notices by which hosts agree on the holder of a VIP; [floating addresses](crate::floating) |
-//! | 6 | [the creators](super::creators) of networks and services; [sealed views](super::seal) |
+//! | 6 | [the creators](super::creators) of networks and services, and a worker's share of them; [sealed views](super::seal) |
 
 use std::collections::BTreeMap;
 

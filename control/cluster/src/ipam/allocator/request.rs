@@ -212,6 +212,11 @@ pub enum AllocError {
     TooMuch,
     #[error("the address block or port to be released is not allocated to this host")]
     NotHeld,
+    #[error(
+        "this worker would exceed its share of the cluster's {0}: make the change on a manager, or \
+         remove what is unused"
+    )]
+    OverShare(String),
 }
 
 fn describe_owner(host: HostId) -> String {

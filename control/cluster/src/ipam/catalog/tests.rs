@@ -1,6 +1,6 @@
 use super::*;
 use crate::Role;
-use crate::ipam::allocator::Grant;
+use crate::ipam::allocator::{Grant, SubnetRequest};
 use crate::state::members::{Change, Member};
 use crate::state::version::{CREATORS_VERSION, required_version};
 use crate::state::view::View;
@@ -37,11 +37,21 @@ impl Cluster {
         let RaftOperation::Serve(request) = testing::alloc_command(host, self.serial, op) else {
             unreachable!()
         };
-        let operation = self.state.operation_for(request);
+        let operation = self.state.operation_for(request)?;
         match apply(&mut self.state, operation) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Repeats a worker's operation until it exceeds the share of `resource`, and checks that a
+    /// manager may still make it. Returns how many succeeded.
+    fn fill_share(&mut self, resource: &str, op: impl Fn(u16) -> AllocRequest) -> u16 {
+        let refusal = |number| Some((number, self.allocate(WORKER, op(number)).err()?));
+        let (count, error) = (0..=u16::MAX).find_map(refusal).unwrap();
+        assert_eq!(error, AllocError::OverShare(resource.to_owned()));
+        self.allocate(MANAGER, op(count)).unwrap();
+        count
     }
 
     fn remove_service(&mut self, name: &str) {
@@ -167,7 +177,7 @@ fn service_definitions_beyond_the_total_size_limit_are_refused() {
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
         CatalogChange::PutService { service, expected: None }.to_request()
     };
-    let error = (0..257).find_map(|number| cluster.allocate(WORKER, put_large(number)).err());
+    let error = (0..257).find_map(|number| cluster.allocate(MANAGER, put_large(number)).err());
     assert_eq!(error, Some(AllocError::TooMuch));
     assert!(to_json(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
 }
@@ -211,4 +221,65 @@ fn creators_are_stored_only_at_protocol_6_and_survive_a_recovery() {
         recovered.catch_up_with(&view);
         assert_eq!(recovered.definitions(), view.networks);
     }
+}
+
+#[test]
+fn a_worker_gets_half_of_each_limit() {
+    let new_cluster = || Cluster::at_version(CREATORS_VERSION);
+    let network = |number, prefix: &str, settings_bytes| {
+        testing::create_network_in(&format!("n{number}"), prefix, "x".repeat(settings_bytes))
+    };
+    let count = new_cluster().fill_share("networks", |number| network(number, "fd00::/64", 0));
+    assert_eq!(count, 2048);
+    let large = |number| network(number, "fd00::/64", 16 << 10);
+    assert_eq!(new_cluster().fill_share("space for network settings", large), 256);
+    for (prefix, count) in [("0.0.0.0/0", 0), ("10.0.0.0/8", 0), ("10.64.0.0/12", 8)] {
+        let wide = |number| network(number, prefix, 0);
+        assert_eq!(new_cluster().fill_share("subnets in 10.0.0.0/8", wide), count);
+    }
+    let automatic = |_| publish(None, "front", "web");
+    assert_eq!(new_cluster().fill_share("automatic ports", automatic), 1384);
+    for (resource, first, step, count) in
+        [("automatic ports", 30_000, 100, 13), ("published ports", 0, 10_000, 3)]
+    {
+        let service = |number: u16| {
+            let ports = Vec::from_iter((first + number * step..).take(step.into()));
+            put_service(&format!("s{number}"), &ports, None)
+        };
+        assert_eq!(new_cluster().fill_share(resource, service), count);
+    }
+    let large = |number| {
+        let (name, network, body) = (format!("s{number}"), "web".into(), "x".repeat(250 << 10));
+        let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
+        CatalogChange::PutService { service, expected: None }.to_request()
+    };
+    assert_eq!(new_cluster().fill_share("space for service definitions", large), 24);
+}
+
+#[test]
+fn a_worker_gets_half_of_the_address_blocks() {
+    let mut cluster = Cluster::at_version(CREATORS_VERSION);
+    let network = |number: u16| {
+        let kept = (1..=256).map(|last| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, last])).collect();
+        let subnet =
+            SubnetRequest::Given { prefix: "fd00::/64".parse().unwrap(), range: None, kept };
+        let (name, subnets) = (format!("n{number}"), Some(vec![subnet]));
+        AllocRequest::CreateNetwork { name, subnets, vni: None, settings: String::new() }
+    };
+    assert_eq!(cluster.fill_share("address blocks", network), 1021);
+    let lease = || AllocRequest::Lease { network: "web".to_owned(), v6: false };
+    assert!(matches!(cluster.allocate(WORKER, lease()), Err(AllocError::OverShare(_))));
+    cluster.allocate(MANAGER, lease()).unwrap();
+}
+
+#[test]
+fn workers_leave_an_eighth_to_the_managers_in_every_protocol_and_old_logs_replay() {
+    let network = |number| {
+        testing::create_network_in(&format!("n{number}"), "fd00::/64", "x".repeat(16 << 10))
+    };
+    let mut cluster = Cluster::at_version(CREATORS_VERSION - 1);
+    assert_eq!(cluster.fill_share("space for network settings", network), 448);
+    let logged = testing::alloc_command(WORKER, cluster.serial + 1, network(449));
+    apply(&mut cluster.state, logged);
+    assert!(cluster.state.allocations.has_network("n449"));
 }
