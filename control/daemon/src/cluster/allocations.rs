@@ -329,6 +329,13 @@ impl ClusterState {
         for network in model.networks.values().filter(|n| n.spec.driver == Driver::Overlay) {
             let name = &network.spec.name;
             let blocks = blocks.remove(name).unwrap_or_default();
+            if let Some(keys) = self.shared.keys_set_by_worker(local, network) {
+                self.warnings.warn(format!(
+                    "a worker has created the network `{name}` with other values of {keys} than in \
+                     this manager's file, and hosts that do not define it use the worker's: put it \
+                     into their files, or rename it"
+                ));
+            }
             if self.shared.network_definition(name).is_none() {
                 requests.push(create_request(&network.spec, true));
             } else if self.shared.cluster_network(model, name).is_none() {

@@ -1,7 +1,7 @@
 //! This host's decoded copy of the catalog: the cluster-wide services, swarm node bindings and
 //! network revisions that the managers replicate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::join_errors;
 use cluster::HostId;
@@ -26,6 +26,8 @@ pub(super) struct Catalog {
     pub(super) services: BTreeMap<String, DefinedService>,
     pub(super) swarm_nodes: BTreeMap<HostId, SwarmObject>,
     pub(super) network_revisions: BTreeMap<String, u64>,
+    /// The names of the networks that belong to workers.
+    pub(super) workers_networks: BTreeSet<String>,
     pub(super) settings: ClusterSettings,
     pub(super) floating: FloatingSettings,
     /// Each with the revision of its latest announcement.
@@ -62,6 +64,7 @@ impl Catalog {
                 CatalogEntry::Network(name, revision) => {
                     _ = self.network_revisions.insert(name, revision)
                 }
+                CatalogEntry::Creator(name, _) => _ = self.workers_networks.insert(name),
                 CatalogEntry::Settings(settings) => self.settings = settings,
                 CatalogEntry::Floating(floating) => self.floating = floating,
                 CatalogEntry::Shortage(shortage, revision) => {

@@ -2,10 +2,15 @@
 //! ([`cluster::state::permissions`]). They never see the services in a host's own records, so every
 //! receiver checks those.
 
+use std::collections::BTreeSet;
+
 use cluster::ipam::allocator::AllocRequest;
 use cluster::state::members::Member;
 use cluster::state::permissions::Denial;
 use cluster::{HostId, Role};
+use config::NetworkConfig;
+use model::Origin;
+use model::objects::Network;
 
 use super::state::SharedState;
 use crate::reconcile::LocalState;
@@ -54,6 +59,31 @@ impl SharedState {
             published.is_swarm = false;
         }
         Ok(service)
+    }
+
+    /// On a manager, the keys in which a network of its file differs from the cluster's, if a worker
+    /// has created that first.
+    pub(super) fn keys_set_by_worker(
+        &self,
+        local: &LocalState,
+        network: &Network,
+    ) -> Option<String> {
+        let name = &network.spec.name;
+        if network.origin != Origin::File
+            || !self.catalog.workers_networks.contains(name)
+            || self.view.members[&self.local_id(local)?].role != Role::Manager
+        {
+            return None;
+        }
+        let definition = self.cluster_network(local.model(), name)?;
+        let workers = NetworkConfig::from_json(definition.body()).ok()?.to_json();
+        let own = network.spec.to_json();
+        let keys = own.as_object()?.keys().chain(workers.as_object()?.keys());
+        let differs = |key: &&String| {
+            !["vni", "host_member"].contains(&key.as_str()) && own[key] != workers[key]
+        };
+        let keys: BTreeSet<_> = keys.filter(differs).map(|key| format!("`{key}`")).collect();
+        keys.into_iter().reduce(|list, key| format!("{list}, {key}"))
     }
 
     pub(crate) fn local_id(&self, local: &LocalState) -> Option<HostId> {
@@ -165,6 +195,27 @@ mod tests {
         let body = service_body("z", 22, "ingress");
         node.set_records(3, [Item::Service(records::Service { vni: 5000, body })]);
         assert_eq!(service_names(&node), ["z"]);
+    }
+
+    #[test]
+    fn a_managers_file_keeps_its_network_settings_and_a_workers_others_are_named() {
+        let mut node = start_member();
+        let differing_keys = |node: &TestDaemon| {
+            let shared = &node.daemon.cluster.state.shared;
+            shared.keys_set_by_worker(&node.daemon.local, &node.model().networks["far"])
+        };
+        node.edit_view(|view| view.members.get_mut(&HostId(1)).unwrap().role = Role::Manager);
+        assert_eq!(differing_keys(&node), None, "a manager has created it");
+        let name = || "far".to_owned();
+        let entries = [CatalogEntry::Creator(name(), HostId(2)), CatalogEntry::Network(name(), 7)];
+        node.edit_view(|view| {
+            view.networks.extend(entries.iter().map(CatalogEntry::to_pseudo_network))
+        });
+        assert_eq!(differing_keys(&node).as_deref(), Some("`internal`"));
+        assert!(!node.model().networks["far"].spec.internal);
+        let settings = node.model().networks["far"].spec.to_json().to_string();
+        node.edit_view(|view| view.networks[0].settings = settings);
+        assert_eq!(differing_keys(&node), None);
     }
 
     #[test]
