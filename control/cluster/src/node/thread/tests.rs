@@ -355,8 +355,10 @@ fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
     let result = first.allocate(create("web"));
     assert!(matches!(result, Err(GrantError::Refused(AllocError::Exists(_)))));
+    let creator = CatalogEntry::Creator(created.name.clone(), HostId(2)).to_pseudo_network();
+    let definitions = [creator, created];
     for host in [&mut first, &mut second] {
-        host.wait_for_view("the network", |view| view.networks == [created.clone()]);
+        host.wait_for_view("the network", |view| view.networks == definitions);
         host.allocate(lease_request()).unwrap();
     }
     let (blocks, mut peer_blocks) = (first.thread.held().slices, second.thread.held().slices);
